@@ -298,7 +298,7 @@ fn render(
     look: TableLayout,
 ) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(header);
     // A line break in a name would look like another row.
     let shown = |cell: Cell| {

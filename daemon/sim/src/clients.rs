@@ -11,7 +11,7 @@ use openraft::{LinearizerOption, ReadPolicy};
 use openraft_rt::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

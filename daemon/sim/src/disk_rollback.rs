@@ -10,7 +10,7 @@ use crate::newcomers;
 use crate::types::{now, sleep, spawn};
 use konsul_replication::raft_types::NodeInfo;
 use openraft::ChangeMembers;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -4,7 +4,7 @@ use crate::cluster::Cluster;
 use crate::disk_rollback;
 use crate::event::Event;
 use crate::types::{now, sleep};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use std::time::Duration;
 

@@ -11,7 +11,7 @@ use konsul_state::{CatalogWrite, Command, LockWrite, Node, Outcome, Registration
 use openraft_rt::{AsyncRuntime, WatchReceiver};
 use openraft_rt_sim::{SimInstant, SimRuntime};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 

@@ -8,7 +8,7 @@ use crate::types::sleep;
 use futures_util::future::join_all;
 use konsul_state::{Command, KvWrite, Outcome, TxnOp, TxnResult, divide_group};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use super::catalog::{Catalog, CatalogError, Written};
 use super::probe::Found;
 use konsul_api::sync::lock;
 use konsul_state::{CatalogWrite, Check, CheckReport, Row};
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;

@@ -8,7 +8,7 @@ use super::definition::{Job, Probe, Thresholds};
 use super::probe::{self, Found, Units};
 use crate::metrics::AgentMetrics;
 use futures_util::future::BoxFuture;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rustix::process::{Resource, getrlimit};
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -6,7 +6,7 @@ use crate::support::wait::so;
 use crate::support::{Cluster, Http, Node, wait_until};
 use konsul_api::archive::{ArchiveFacts, OfflineRestoreAnswer, RestoreAnswer, VerifyAnswer};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -8,7 +8,7 @@ use crate::moto::Moto;
 use crate::support::ctl::konsulctl;
 use crate::support::{Cluster, Node};
 use konsul_api::archive::{OfflineRestoreAnswer, VerifyAnswer};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;

@@ -8,7 +8,7 @@ use crate::support::{Cluster, Failed, Http, Options, Outcome, Reply, Writers, ne
 use konsul_api::kv::KvEntry;
 use konsul_api::session::SessionCreated;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};

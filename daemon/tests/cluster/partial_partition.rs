@@ -6,7 +6,7 @@ use crate::support::wait::so;
 use crate::support::workload::{Written, check_order};
 use crate::support::{Cluster, Node, Options, Outcome, Writers, check_writes, net, skip, wait_until};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::time::{Duration, Instant};
 
 /// Nodes without a leader answer sooner than by default, which keeps the tests short.

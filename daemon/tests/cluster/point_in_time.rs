@@ -6,7 +6,7 @@ use crate::support::{Cluster, Http, Node, konsulctl, wait_until};
 use konsul_api::archive::ArchiveFacts;
 use konsul_api::time::rfc3339;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::collections::BTreeSet;

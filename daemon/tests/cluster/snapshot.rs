@@ -2,7 +2,7 @@
 
 use crate::support::wait::{so, wait_beyond};
 use crate::support::{Cluster, Node, Options, Writers, check_writes, net, skip, wait_until};
-use rand::RngCore as _;
+use rand::Rng as _;
 use std::time::Duration;
 
 /// The log is purged by this number of entries at a time.

@@ -1,7 +1,7 @@
 //! Power cuts and failed flushes at every operation: nothing that was acknowledged is lost, and the log always opens.
 
 use super::history::History;
-use rand::Rng;
+use rand::RngExt;
 
 /// Crashes in the normal run of the tests; `KONSUL_LOG_CRASHES` asks for more.
 const CRASHES: u64 = 4_000;

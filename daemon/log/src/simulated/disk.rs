@@ -3,7 +3,7 @@
 use crate::disk::{Disk, DiskFile};
 use crate::format::BLOCK;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};

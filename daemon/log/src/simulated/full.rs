@@ -2,7 +2,7 @@
 
 use super::history::{History, SMALL};
 use crate::{Batch, Position, WriteError};
-use rand::Rng;
+use rand::RngExt;
 
 #[test]
 fn a_full_disk_refuses_a_batch_and_changes_nothing_and_purging_makes_room() {

@@ -3,7 +3,7 @@
 use super::disk::SimulatedDisk;
 use crate::{Batch, Opened, Options, Position, ReadError, Step, WriteError};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 

@@ -1,7 +1,7 @@
 //! A device that has less space than it promised, as thin volumes have.
 
 use super::history::History;
-use rand::Rng;
+use rand::RngExt;
 
 /// Starts while the device is full, one after the other.
 const STARTS: u32 = 3;

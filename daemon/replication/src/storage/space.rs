@@ -17,7 +17,7 @@ use crate::metrics::StorageMetrics;
 use crate::telemetry::events;
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
-use rand::RngCore;
+use rand::Rng;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;

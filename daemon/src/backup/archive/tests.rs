@@ -7,7 +7,7 @@ use konsul_api::archive::ArchivedMember;
 use konsul_api::number::to_u64;
 use konsul_state::{Command, FormCluster, Index, KvWrite, Writer};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use hickory_resolver::TokioResolver;
 use hickory_resolver::net::NetError;
 use hickory_resolver::proto::rr::{RData, RecordType};
-use rand::Rng;
+use rand::RngExt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -120,7 +120,7 @@ fn sort_out(name: &str, records: impl Iterator<Item = Srv>) -> (Vec<Srv>, Vec<St
 
 /// Orders records by priority value, lowest first, and randomly by weight within one priority: a record of weight 20 comes before
 /// one of weight 10 twice as often as after it, and one of weight 0 is almost always last (RFC 2782).
-fn order(mut records: Vec<Srv>, chance: &mut impl Rng) -> Vec<Srv> {
+fn order(mut records: Vec<Srv>, chance: &mut impl RngExt) -> Vec<Srv> {
     // Weight 0 comes first, as the RFC requires. Sorting by target as well makes the result depend on `chance` alone.
     records.sort_by(|a, b| (a.priority, a.weight, &a.target, a.port).cmp(&(b.priority, b.weight, &b.target, b.port)));
     records.dedup();

@@ -19,7 +19,7 @@ use crate::telemetry::chain;
 use futures_util::future::join_all;
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::fmt;

@@ -14,7 +14,7 @@ use crate::metrics::{CertificateMetric, IdentityMetrics};
 use crate::telemetry::{chain, events};
 use crate::tls::{Facts, Material, TlsError, Validity};
 use konsul_state::VERSION_OF_SESSIONS;
-use rand::Rng;
+use rand::RngExt;
 use rustls::pki_types::CertificateDer;
 use std::time::Duration;
 use tokio::time::Instant;

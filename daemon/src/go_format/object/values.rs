@@ -102,7 +102,7 @@ impl JsonType<'_> for Vec<u8> {
         }
         STANDARD.decode(&text).map_err(|error| {
             let at = match error {
-                DecodeError::InvalidByte(at, _) | DecodeError::InvalidLastSymbol(at, _) => at,
+                DecodeError::InvalidByte(at, _) | DecodeError::InvalidLastSymbol { offset: at, .. } => at,
                 DecodeError::InvalidLength(_) | DecodeError::InvalidPadding => text.len(),
             };
             Wrong::new(value, Why::Syntax(format!("illegal base64 data at input byte {at}")))

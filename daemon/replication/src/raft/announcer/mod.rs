@@ -20,7 +20,7 @@ use crate::peer::{CallError, ConnectError, HandshakeError, NotSentReason, Refuse
 use crate::raft_types::NodeInfo;
 use bytes::Bytes;
 use process::Processes;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
