@@ -8,6 +8,7 @@ use super::live_answers::{LiveAnswers, UNUSED_MAX};
 use super::message::{self, Request, Transport};
 use super::records::Reply;
 use super::responder::{Admission, Client};
+use super::shared_replies::SharedReplies;
 use super::tcp::{self, Answers, Connections};
 use super::{DRAIN_MAX, Sockets, on_thread, udp};
 use crate::metrics::{DnsMetrics, DnsResult};
@@ -28,10 +29,10 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore};
-use tokio::task::{JoinSet, LocalSet};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 /// Queries over UDP that wait for a server at the same time. Further ones stay in their socket.
 const QUERIES_MAX: usize = 1_024;
@@ -55,21 +56,28 @@ pub struct ForwarderParts {
 }
 
 /// Starts the DNS thread, which serves until `stop` is cancelled. The returned future completes when the thread has ended. `runtime`: drives
-/// the sockets and the connections to servers, which other threads use as well.
+/// the connections to servers, which other threads use as well.
 pub fn start(
     parts: ForwarderParts,
     runtime: Handle,
     stop: CancellationToken,
 ) -> io::Result<impl Future<Output = ()> + Send> {
-    on_thread(move || runtime.block_on(LocalSet::new().run_until(serve(parts, stop))))
+    on_thread(async move || serve(parts, runtime, stop).await)
 }
 
-async fn serve(parts: ForwarderParts, stop: CancellationToken) {
+async fn serve(parts: ForwarderParts, runtime: Handle, stop: CancellationToken) {
     let ForwarderParts { sockets, config, metrics, upstream } = parts;
     let connections = Connections::new(config.tcp, stop.clone());
     let admission = Admission::new(&config.udp.rate, metrics);
-    let live = RefCell::new(LiveAnswers::new());
-    let forwarder = Rc::new(Forwarder { admission, upstream, kept: RefCell::default(), live, wanted: Notify::new() });
+    let forwarder = Rc::new(Forwarder {
+        admission,
+        upstream,
+        runtime,
+        shared: SharedReplies::default(),
+        kept: RefCell::default(),
+        live: RefCell::new(LiveAnswers::new()),
+        wanted: Notify::new(),
+    });
     let mut tasks = JoinSet::new();
     for socket in sockets.udp {
         tasks.spawn_local(serve_udp(socket, Rc::clone(&forwarder), stop.clone()));
@@ -151,6 +159,9 @@ async fn send(socket: &UdpSocket, reply: &[u8], arrived: &udp::Arrived) {
 struct Forwarder {
     admission: Admission,
     upstream: Upstream,
+    /// Runs the requests to servers.
+    runtime: Handle,
+    shared: SharedReplies,
     kept: RefCell<KeptReplies>,
     live: RefCell<LiveAnswers>,
     /// Signals that the answers to more questions should be requested.
@@ -211,9 +222,13 @@ impl Forwarder {
         {
             return reply;
         }
-        if let Some(reply) = self.forward(query, is_tcp).await {
+        let forward = async {
+            let reply = self.on_runtime(forward(self.upstream.clone(), query.to_vec(), is_tcp)).await.ok()??;
             self.live.borrow_mut().replaced(&request.question);
-            self.kept.borrow_mut().keep(asked, &reply, rights);
+            self.kept.borrow_mut().keep(asked.clone(), &reply, rights);
+            Some(reply)
+        };
+        if let Some(reply) = self.shared.reply(query, is_tcp, rights, forward).await {
             return reply;
         }
         let live = self.live.borrow_mut().reply(request, is_tcp, self.upstream.dns_rights(), true);
@@ -262,7 +277,7 @@ impl Forwarder {
                     continue;
                 }
             };
-            self.live.borrow_mut().end();
+            self.live.borrow_mut().end(Instant::now());
             match ended {
                 Some(Err(FollowError::Refused(_))) => sleep(REFUSED).await,
                 ended => {
@@ -276,7 +291,11 @@ impl Forwarder {
     /// Receives the answers to these questions until the server ends.
     async fn receive(&self, questions: &[Query], request: Vec<u8>) -> Result<(), FollowError> {
         let request = upstream::request(Method::POST, "/v1/internal/agent/answers", request)?;
-        let response = self.upstream.watching().send(request).await?;
+        let upstream = self.upstream.watching();
+        let response = self
+            .on_runtime(async move { upstream.send(request).await })
+            .await
+            .map_err(|_stopped| UpstreamError::Lost)??;
         if response.status() != StatusCode::OK {
             return Err(FollowError::Refused(response.status()));
         }
@@ -303,20 +322,26 @@ impl Forwarder {
         if may_use_token(question) { self.upstream.revoked().get() } else { self.upstream.dns_rights() }
     }
 
-    /// Returns the reply of a server. A query changes nothing, so it is sent again if its connection was lost.
-    async fn forward(&self, query: &[u8], is_tcp: bool) -> Option<Vec<u8>> {
-        let path = if is_tcp { "tcp" } else { "udp" };
-        let path = format!("/v1/internal/agent/dns?transport={path}");
-        let request = || upstream::request(Method::POST, &path, query.to_vec()).ok();
-        let answered = timeout(REPLY_MAX, async {
-            match self.upstream.ask(request()?).await {
-                Err(UpstreamError::Lost) => self.upstream.ask(request()?).await.ok(),
-                answered => answered.ok(),
-            }
-        });
-        let answer = answered.await.ok()??;
-        (answer.status() == StatusCode::OK).then(|| answer.into_body().to_vec())
+    /// Carries out a request on the runtime of the connections. This is no `async fn`, whose future would contain the request, and so would
+    /// that of each query that only waits for it.
+    fn on_runtime<T: Send + 'static>(&self, request: impl Future<Output = T> + Send + 'static) -> AbortOnDropHandle<T> {
+        AbortOnDropHandle::new(self.runtime.spawn(request))
     }
+}
+
+/// Returns the reply of a server. A query changes nothing, so it is sent again if its connection was lost.
+async fn forward(upstream: Upstream, query: Vec<u8>, is_tcp: bool) -> Option<Vec<u8>> {
+    let path = if is_tcp { "tcp" } else { "udp" };
+    let path = format!("/v1/internal/agent/dns?transport={path}");
+    let request = || upstream::request(Method::POST, &path, query.clone()).ok();
+    let answered = timeout(REPLY_MAX, async {
+        match upstream.ask(request()?).await {
+            Err(UpstreamError::Lost) => upstream.ask(request()?).await.ok(),
+            answered => answered.ok(),
+        }
+    });
+    let answer = answered.await.ok()??;
+    (answer.status() == StatusCode::OK).then(|| answer.into_body().to_vec())
 }
 
 /// Returns the result for the metrics.

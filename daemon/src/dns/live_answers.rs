@@ -13,6 +13,9 @@ use std::time::{Duration, Instant};
 const QUESTIONS_MAX: usize = 1_000;
 /// A question is forgotten if no client has asked it for this time.
 pub(super) const UNUSED_MAX: Duration = Duration::from_secs(600);
+/// How long an answer is still used while the questions are sent again. Otherwise a server that restarts would make all its hosts forward
+/// all their queries, just when the other servers have to accept them.
+const BRIDGED_MAX: Duration = Duration::from_secs(3);
 
 pub(super) struct LiveAnswers {
     questions: HashMap<Query, Live>,
@@ -33,8 +36,8 @@ struct Live {
     is_requested: bool,
     /// The last answer, with a permutation of its entries.
     answer: Option<(Reply, Vec<u32>)>,
-    /// Whether a server reports each change of the answer.
-    is_current: bool,
+    /// Since when no server reports the changes of the answer; `None`: it is current.
+    unreported_since: Option<Instant>,
 }
 
 impl Live {
@@ -66,7 +69,7 @@ impl LiveAnswers {
             is_wanted: false,
             is_requested: false,
             answer: None,
-            is_current: false,
+            unreported_since: None,
         };
         self.questions.insert(request.question.clone(), live);
         false
@@ -83,13 +86,16 @@ impl LiveAnswers {
         self.has_other_rights(rights) || self.questions.values().any(is_wrong)
     }
 
-    /// Returns the reply to a query, if its answer is current. In an outage, the last answer counts, unless it says that the name does not
-    /// exist: it may exist by now.
+    /// Returns the reply to a query that was counted, if its answer is current. For a short time afterwards and in an outage, the last answer
+    /// counts, unless it says that the name does not exist: it may exist by now.
     pub(super) fn reply(&mut self, request: &Request, is_tcp: bool, rights: u64, is_outage: bool) -> Option<Vec<u8>> {
         let live = self.questions.get_mut(&request.question).filter(|_| self.rights == rights)?;
         let (reply, order) = live.answer.as_mut()?;
-        if !live.is_current && (!is_outage || reply.code == ResponseCode::NXDomain) {
-            return None;
+        if let Some(since) = live.unreported_since {
+            let is_recent = live.last_asked.saturating_duration_since(since) < BRIDGED_MAX;
+            if !(is_recent || is_outage) || reply.code == ResponseCode::NXDomain {
+                return None;
+            }
         }
         let transport = if is_tcp { Transport::Tcp } else { self.udp };
         let mut out = Vec::new();
@@ -99,7 +105,7 @@ impl LiveAnswers {
 
     /// Returns the questions whose answers are to be requested, and the request. Until it is answered, no answer is current.
     pub(super) fn begin(&mut self, rights: u64, now: Instant) -> (Vec<Query>, Vec<u8>) {
-        self.end();
+        self.end(now);
         self.questions.retain(|_, live| !live.is_unused(now));
         if self.has_other_rights(rights) {
             self.questions.values_mut().for_each(|live| live.answer = None);
@@ -122,7 +128,7 @@ impl LiveAnswers {
     /// Replaces an answer. Without one, the queries are forwarded.
     pub(super) fn learn(&mut self, question: &Query, reply: Option<Reply>) {
         let Some(live) = self.questions.get_mut(question) else { return };
-        live.is_current = reply.is_some();
+        live.unreported_since = None;
         live.answer = reply.map(|reply| {
             let order = super::cache::order(&reply);
             (reply, order)
@@ -131,14 +137,16 @@ impl LiveAnswers {
 
     /// Forgets an answer that is not current, because a newer reply is kept.
     pub(super) fn replaced(&mut self, question: &Query) {
-        if let Some(live) = self.questions.get_mut(question).filter(|live| !live.is_current) {
+        if let Some(live) = self.questions.get_mut(question).filter(|live| live.unreported_since.is_some()) {
             live.answer = None;
         }
     }
 
     /// Records that no server reports changes for now.
-    pub(super) fn end(&mut self) {
-        self.questions.values_mut().for_each(|live| live.is_current = false);
+    pub(super) fn end(&mut self, now: Instant) {
+        for live in self.questions.values_mut() {
+            live.unreported_since.get_or_insert(now);
+        }
     }
 }
 
@@ -175,8 +183,12 @@ mod tests {
         live.learn(&gone.question, Some(Reply::of(ResponseCode::NXDomain)));
         assert!(live.reply(&web, false, 5, false).is_some() && live.reply(&gone, true, 5, false).is_some());
         assert_eq!(live.reply(&web, false, 6, false), None, "clients may have lost a right");
-        live.end();
-        assert_eq!(live.reply(&web, false, 5, false), None);
+        live.end(now);
+        assert!(live.reply(&web, false, 5, false).is_some(), "another server is about to send it");
+        assert_eq!(live.reply(&gone, false, 5, false), None, "it may exist by now");
+        live.end(now + BRIDGED_MAX);
+        live.count(&web, &[], now + BRIDGED_MAX);
+        assert_eq!(live.reply(&web, false, 5, false), None, "a second attempt does not prolong it");
         assert!(live.reply(&web, false, 5, true).is_some());
         assert_eq!(live.reply(&gone, false, 5, true), None, "it may exist by now");
         live.replaced(&web.question);

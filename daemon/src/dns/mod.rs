@@ -19,6 +19,7 @@ mod names;
 mod records;
 mod resolver;
 mod responder;
+mod shared_replies;
 mod tcp;
 mod udp;
 mod zone;
@@ -84,15 +85,16 @@ pub fn start(
     member: oneshot::Receiver<Consensus>,
     stop: CancellationToken,
 ) -> io::Result<impl Future<Output = ()> + Send> {
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    on_thread(move || LocalSet::new().block_on(&runtime, serve(parts, member, stop)))
+    on_thread(async move || serve(parts, member, stop).await)
 }
 
-/// Starts the DNS thread with this work. The returned future completes when the thread has ended.
-fn on_thread(work: impl FnOnce() + Send + 'static) -> io::Result<impl Future<Output = ()> + Send> {
+/// Starts the DNS thread with this work. It has a runtime of its own, so that a query wakes no other thread. The returned future completes
+/// when the thread has ended.
+fn on_thread(work: impl AsyncFnOnce() + Send + 'static) -> io::Result<impl Future<Output = ()> + Send> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
     let (end, ended) = oneshot::channel::<()>();
     thread::Builder::new().name("dns".to_owned()).spawn(move || {
-        work();
+        LocalSet::new().block_on(&runtime, work());
         drop(end);
     })?;
     // A dropped sender also means that the thread has ended.

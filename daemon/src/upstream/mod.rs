@@ -54,6 +54,8 @@ const TRIES_MAX: usize = 4;
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Connections that are kept for later requests.
 const KEPT_MAX: usize = 32;
+/// A connection that no request has used for this time is closed, because each one takes a place and memory on the server.
+const IDLE_MAX: Duration = Duration::from_secs(60);
 /// Requests of this host itself that are sent at the same time. Servers accept 256 connections of one host, and clients use the others.
 const OWN_MAX: usize = 64;
 /// Connections that are opened at the same time. Servers refuse more than 32 unfinished handshakes of one address.
@@ -97,8 +99,8 @@ struct Pool {
     servers: Servers,
     /// SHA-256 of the public key of the cluster's authority.
     pin: [u8; 32],
-    /// Connections to the server in use. Some of them still receive a response.
-    kept: Vec<Connection>,
+    /// Connections to the server in use, in the order of their last use, whose time they have. Some of them still receive a response.
+    kept: Vec<(Connection, Duration)>,
     /// Cancelled when the server in use is given up, which ends its connections.
     given_up: CancellationToken,
     watches: Watches,
@@ -113,11 +115,17 @@ struct Pool {
 }
 
 impl Pool {
-    /// Returns a connection that is ready for a request.
+    /// Returns a connection that is ready for a request: the one that was used last, so that the others become idle.
     fn take(&mut self) -> Option<Connection> {
-        self.kept.retain(|connection| !connection.requests.is_closed());
-        let at = self.kept.iter().position(|connection| connection.requests.is_ready())?;
-        Some(self.kept.swap_remove(at))
+        self.kept.retain(|(connection, _)| !connection.requests.is_closed());
+        let at = self.kept.iter().rposition(|(connection, _)| connection.requests.is_ready())?;
+        Some(self.kept.remove(at).0)
+    }
+
+    /// Records that a server answers, and closes the idle connections.
+    fn confirm(&mut self, now: Duration) {
+        self.confirmed = Some(now);
+        self.kept.retain(|(_, used)| now.saturating_sub(*used) < IDLE_MAX);
     }
 
     fn leave(&mut self, server: &str) {
@@ -242,7 +250,7 @@ impl Upstream {
 
     /// Records that a server answers this host.
     pub fn confirm(&self) {
-        self.pool().confirmed = Some(since_boot());
+        self.pool().confirm(since_boot());
     }
 
     /// Returns the time since a server last answered; `None`: none has answered since the start.
@@ -349,7 +357,7 @@ impl Upstream {
         if response.headers().get(CONNECTION).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"close")) {
             pool.leave(server);
         } else if pool.servers.current() == Some(server) && pool.kept.len() < KEPT_MAX {
-            pool.kept.push(connection);
+            pool.kept.push((connection, since_boot()));
         }
     }
 
@@ -472,26 +480,49 @@ fn set_options(stream: &TcpStream) -> io::Result<()> {
 mod tests {
     use super::*;
     use rcgen::KeyPair;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 
-    #[tokio::test]
-    async fn a_connection_of_a_host_that_stops_ends_after_its_response() {
+    const SERVER: &str = "10.0.0.1:8300";
+
+    fn upstream(tasks: &TaskTracker) -> Upstream {
         let tls = AgentTls::new(&KeyPair::generate().unwrap().serialize_pem(), "web7").unwrap();
-        let (tasks, server) = (TaskTracker::new(), "10.0.0.1:8300");
-        let upstream = Upstream::new(tls, [0; 32], vec![server.to_owned()], tasks.clone());
+        Upstream::new(tls, [0; 32], vec![SERVER.to_owned()], tasks.clone())
+    }
+
+    /// Completes a request on a new connection, and returns the end of the server.
+    async fn exchange(upstream: &Upstream) -> DuplexStream {
         let (near, mut far) = duplex(1_024);
         let line = Line::new(near);
         let (mut requests, connection) = http1::handshake::<_, Body>(TokioIo::new(line.clone())).await.unwrap();
-        tasks.spawn(connection);
-        tasks.close();
+        upstream.shared.tasks.spawn(connection);
         let sent = requests.send_request(request(Method::GET, "/", Bytes::new()).unwrap());
         let answered = async {
             far.read_u8().await.unwrap();
             far.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
         };
         let (response, ()) = tokio::join!(sent, answered);
-        upstream.keep(server, Connection { requests, line }, &response.unwrap());
+        upstream.keep(SERVER, Connection { requests, line }, &response.unwrap());
+        far
+    }
+
+    #[tokio::test]
+    async fn a_connection_of_a_host_that_stops_ends_after_its_response() {
+        let tasks = TaskTracker::new();
+        tasks.close();
+        let upstream = upstream(&tasks);
+        let _server = exchange(&upstream).await;
         timeout(Duration::from_secs(10), tasks.wait()).await.expect("the connection is still open");
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_no_request_needs_is_closed() {
+        let upstream = upstream(&TaskTracker::new());
+        let mut server = exchange(&upstream).await;
+        upstream.confirm();
+        assert_eq!(upstream.pool().kept.len(), 1);
+        upstream.pool().confirm(since_boot() + IDLE_MAX);
+        let closed = timeout(Duration::from_secs(10), server.read_to_end(&mut Vec::new())).await;
+        closed.expect("the connection is still open").unwrap();
     }
 
     #[tokio::test]

@@ -1,0 +1,86 @@
+//! Equal queries that wait for a server at the same time share one request. Otherwise each of them would open a connection.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::{Rc, Weak};
+use tokio::sync::OnceCell;
+
+/// The length of the id with which a query and its reply begin.
+const ID_BYTES: usize = 2;
+
+/// The reply of a server; `None`: there is none.
+type Shared = OnceCell<Option<Vec<u8>>>;
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Key {
+    /// The query without its id.
+    query: Vec<u8>,
+    is_tcp: bool,
+    rights: u64,
+}
+
+/// The requests for which clients wait.
+#[derive(Debug, Default)]
+pub(super) struct SharedReplies(RefCell<HashMap<Key, Weak<Shared>>>);
+
+impl SharedReplies {
+    /// Returns the reply to an equal query that already waits, or else that of `forward`. `rights`: identifies the rights on which the reply
+    /// depends.
+    pub(super) async fn reply(
+        &self,
+        query: &[u8],
+        is_tcp: bool,
+        rights: u64,
+        forward: impl Future<Output = Option<Vec<u8>>>,
+    ) -> Option<Vec<u8>> {
+        let (id, query) = query.split_at_checked(ID_BYTES)?;
+        let shared = self.join(Key { query: query.to_vec(), is_tcp, rights });
+        let mut reply = shared.get_or_init(|| forward).await.clone()?;
+        reply.get_mut(..ID_BYTES)?.copy_from_slice(id);
+        Some(reply)
+    }
+
+    fn join(&self, key: Key) -> Rc<Shared> {
+        let mut waiting = self.0.borrow_mut();
+        if let Some(shared) = waiting.get(&key).and_then(Weak::upgrade).filter(|shared| !shared.initialized()) {
+            return shared;
+        }
+        waiting.retain(|_, shared| shared.strong_count() > 0);
+        let shared = Rc::default();
+        waiting.insert(key, Rc::downgrade(&shared));
+        shared
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+    use tokio::task::yield_now;
+
+    #[tokio::test]
+    async fn only_equal_queries_at_the_same_time_share_a_reply() {
+        let replies = SharedReplies::default();
+        let sent = Cell::new(b'0');
+        let ask = async |query: &[u8], is_tcp, rights| {
+            let forward = async {
+                sent.set(sent.get() + 1);
+                let reply = [query, &[sent.get()]].concat();
+                yield_now().await;
+                Some(reply)
+            };
+            String::from_utf8(replies.reply(query, is_tcp, rights, forward).await.unwrap()).unwrap()
+        };
+        let at_once = tokio::join!(
+            biased;
+            ask(b"aa web ", false, 0),
+            ask(b"bb web ", false, 0),
+            ask(b"cc WEB ", false, 0),
+            ask(b"dd web ", true, 0),
+            ask(b"ee web ", false, 1),
+        );
+        assert_eq!(<[String; 5]>::from(at_once), ["aa web 1", "bb web 1", "cc WEB 2", "dd web 3", "ee web 4"]);
+        assert_eq!(ask(b"ff web ", false, 0).await, "ff web 5");
+        assert_eq!(replies.0.borrow().len(), 1, "requests that have ended are forgotten");
+    }
+}
