@@ -85,9 +85,10 @@ impl Batch<'_> {
         self.writes.at_check_point
     }
 
-    /// Whether the commands changed keys and nothing else.
-    pub fn changes_only_keys(&self) -> bool {
-        self.writes.changes.are_keys() && !self.writes.at_check_point
+    /// Returns how often the commands changed a key, unless they may have changed anything else.
+    pub fn only_changed_keys(&self) -> Option<usize> {
+        let Writes { changes, has_other_commands, .. } = &self.writes;
+        (changes.are_keys() && !has_other_commands).then_some(changes.keys.len())
     }
 
     /// Stores the caller's replication position with the data. The state machine does not parse it. `None` keeps the stored `membership`.

@@ -91,6 +91,8 @@ macro_rules! commands {
             /// Applies the command at its log index. The members of a group are applied one by one.
             pub(crate) fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
                 let failed = |source| StateError::Command { index: index.get(), source };
+                w.has_other_commands |=
+                    !matches!(self, Command::Kv(_) | Command::Txn(_) | Command::Batch(_) | Command::RightsChecked { .. });
                 match self {
                     $(Command::$name(command) => command.apply(w, index),)+
                     Command::Group(_) => Err(failed(DecodeError::Invalid { what: "group in a group" })),

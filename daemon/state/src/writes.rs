@@ -29,6 +29,8 @@ pub(crate) struct Writes<'s> {
     pub(crate) result_bytes_max: Option<usize>,
     /// Whether the last command was a check point.
     pub(crate) at_check_point: bool,
+    /// Whether a command was not one of those for keys. `changes` has only what clients can wait for, and not the audit, for example.
+    pub(crate) has_other_commands: bool,
     stored: Stored,
 }
 
@@ -57,6 +59,7 @@ impl<'s> Writes<'s> {
             undo: None,
             result_bytes_max: None,
             at_check_point: false,
+            has_other_commands: false,
             stored: Stored { indexes, times },
         })
     }

@@ -140,10 +140,9 @@ impl FullDisk {
     }
 }
 
-/// Returns the entries of an attempt: half as many after each failed one, because fewer entries change fewer pages.
-pub(super) fn fewer<T>(entries: &mut [T], failed: u32) -> &mut [T] {
-    let count = entries.len().checked_shr(failed).unwrap_or_default();
-    &mut entries[..count.max(1)]
+/// Returns the number of entries in an attempt: half as many after each failed one, because fewer entries change fewer pages.
+pub(super) fn fewer(entries: usize, failed: u32) -> usize {
+    entries.checked_shr(failed).unwrap_or_default().max(1)
 }
 
 /// Returns the I/O error that a file operation or LMDB reported. heed does not return the latter as a cause.

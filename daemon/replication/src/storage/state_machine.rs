@@ -1,60 +1,43 @@
 //! Implements openraft's state machine: it applies committed entries, answers their callers, and builds and installs snapshots.
 //!
-//! A single thread applies entries. One call is one write transaction that contains both the data and the position in the log. The thread
-//! commits it first, then wakes the watchers, and then answers the callers. The callers that wrote only keys are answered before the commit.
+//! A single thread applies entries, see [`apply`].
 
+mod apply;
 mod install;
+mod jobs;
 
-use super::apply_view;
 use super::check_point::{CheckPoints, Taken};
 use super::cluster_clock::ClusterClock;
 use super::cluster_facts::{AclEnforcement, ClusterFacts};
 use super::codec;
 use super::commit_times::Moments;
 use super::env::{self, FileUse};
-use super::full_disk::fewer;
-use super::generation::{Generation, GenerationError, Generations, is_damage};
+use super::generation::{Generation, GenerationError, Generations};
 use super::newer_version::needs_newer;
 use super::session_times::SessionTimes;
 use super::snapshot::{self, SnapshotDir, SnapshotError, Verified};
 use super::snapshot_file::SnapshotFile;
 use crate::metrics::{SnapshotOp, StorageMetrics};
-use crate::raft_types::{Entry, EntryPayload, LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::raft_types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::systemd::{Pulse, Watched};
-use crate::telemetry::chain;
 use crate::watch::Watches;
 use arc_swap::ArcSwap;
 use futures_util::{Stream, StreamExt};
+use jobs::JobSender;
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
 use konsul_api::time::millis;
-use konsul_state::{Changes, Index, Outcome, Reader, StateError, Store, Times, View, Writer};
-use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot};
+use konsul_state::{Reader, StateError, View};
+use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 use std::error::Error;
 use std::io;
-use std::sync::{Arc, Mutex, OnceLock, mpsc};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
-use tokio::sync::oneshot;
 
-type RunItem = (Entry, Option<ApplyResponder<TypeConfig>>);
-type Run = Vec<RunItem>;
-
-/// A job for the apply thread.
-enum Job {
-    Apply {
-        run: Run,
-        done: oneshot::Sender<io::Result<()>>,
-    },
-    /// No work. The supervisor checks that the thread answers.
-    Poke,
-}
-
-/// Upper bounds of one transaction, because a client that waits for the next index waits for the whole transaction.
+/// Upper bounds of one job, because a client that waits for the next index waits for all of it.
 const BATCH_ENTRIES_MAX: usize = 1024;
 const BATCH_BYTES_MAX: usize = 4 << 20;
-/// Upper bound of the results that wait for the commit. Beyond it, the callers are answered before more entries are applied.
-const RESULT_BYTES_MAX: usize = 16 << 20;
 /// Pause before a snapshot that did not fit the disk is written or installed again.
 const FULL_PAUSE: Duration = Duration::from_secs(1);
 
@@ -77,23 +60,11 @@ pub struct StateStore {
     pulse: Arc<Pulse>,
 }
 
-/// Entries that were applied in one transaction.
-struct Committed {
-    /// The index of the last one.
-    last: Index,
-    count: usize,
-    /// One for each entry, unless the callers were answered.
-    outcomes: Vec<Outcome>,
-    times: Times,
-    changes: Changes,
-    at_check_point: bool,
-}
-
 /// openraft's handle to the state. Clones refer to the same state.
 #[derive(Clone)]
 pub struct StateMachine {
     store: Arc<StateStore>,
-    jobs: mpsc::SyncSender<Job>,
+    jobs: JobSender,
 }
 
 /// Builds one snapshot from one view of the state.
@@ -258,111 +229,10 @@ impl StateStore {
         position_of(&self.view()?)
     }
 
-    /// Applies a run of entries in one transaction, unless a check point or large results end it early.
-    fn apply(&self, mut run: Run) -> Result<(), StateError> {
-        let mut entries = &mut run[..];
-        while !entries.is_empty() {
-            let count = self.apply_batch(entries)?;
-            entries = &mut entries[count..];
-        }
-        Ok(())
-    }
-
-    /// Applies entries in one transaction, answers their callers, and wakes the watchers. Waits while the disk is full. Returns the number of
-    /// applied entries.
-    fn apply_batch(&self, entries: &mut [RunItem]) -> Result<usize, StateError> {
-        let (started, began) = (Instant::now(), Moments::begin());
-        let current = self.current.load_full();
-        let write = |failed| self.commit(current.store(), fewer(entries, failed), began);
-        let committed = self.generations.full_disk().write(&self.pulse, || current.trim(), write)?;
-        let Committed { last, count, outcomes, times, changes, at_check_point } = committed;
-        self.facts.clock.applied(times);
-        if changes.cluster {
-            self.read_facts(&apply_view::of(current.store(), &self.pulse)?)?;
-        }
-        if at_check_point {
-            self.check_points.reached(last, apply_view::of(current.store(), &self.pulse)?);
-        }
-        // The session must be in the queue before its client is answered, because the client may renew it at once.
-        self.session_times.changed(&changes.sessions);
-        // The transaction is committed, so a caller that is answered now will read its own write.
-        self.watches.publish(last, &changes);
-        answer(entries, outcomes);
-        self.metrics.store_commit_seconds.observe(started.elapsed().as_secs_f64());
-        Ok(count)
-    }
-
-    /// Applies entries from the first one on, and commits them. After an error nothing has changed, and they can be applied again.
-    fn commit(
-        &self,
-        store: &Store,
-        entries: &mut [RunItem],
-        began: Option<SystemTime>,
-    ) -> Result<Committed, StateError> {
-        let mut batch = store.batch()?;
-        let mut outcomes = Vec::with_capacity(entries.len());
-        let mut membership = None;
-        let mut at_check_point = false;
-        for (entry, responder) in entries.iter() {
-            outcomes.push(match &entry.payload {
-                EntryPayload::Normal(proposal) => {
-                    let index = Index::new(entry.log_id.index);
-                    let outcome = if responder.is_some() {
-                        batch.apply(index, &proposal.0)?
-                    } else {
-                        batch.replay(index, &proposal.0)?;
-                        Outcome::None
-                    };
-                    at_check_point = batch.is_at_check_point();
-                    outcome
-                }
-                EntryPayload::Blank => Outcome::None,
-                EntryPayload::Membership(m) => {
-                    membership = Some(StoredMembership::new(Some(entry.log_id), m.clone()));
-                    Outcome::None
-                }
-            });
-            if at_check_point || batch.result_bytes() > RESULT_BYTES_MAX {
-                break;
-            }
-        }
-        let count = outcomes.len();
-        let (last, _) = entries[..count].last().expect("a run has at least one entry");
-        let mut id = Writer::new();
-        codec::put_log_id(&mut id, &last.log_id);
-        let membership = membership.map(|m| {
-            let mut out = Writer::new();
-            codec::put_stored_membership(&mut out, &m);
-            out.into_vec()
-        });
-        let last = Index::new(last.log_id.index);
-        batch.set_position(last, &id.into_vec(), membership.as_deref())?;
-        let times = batch.times();
-        // The times must be known before the callers are answered, because they may read them.
-        self.applies.end(last.get(), began);
-        if membership.is_none() && batch.changes_only_keys() {
-            // A majority has these entries on disk, so the outcomes are final, and each read waits for the commit. With many clients, the
-            // commit takes a quarter of the time of a write.
-            self.watches.answers(last);
-            answer(entries, std::mem::take(&mut outcomes));
-        }
-        let changes = self.pulse.io(|| batch.commit())?;
-        Ok(Committed { last, count, outcomes, times, changes, at_check_point })
-    }
-
     /// Records the error if it only means that a newer version is needed.
     fn note_newer(&self, error: &(dyn Error + 'static)) {
         if let Some(what) = needs_newer(error) {
             self.newer.get_or_init(|| what);
-        }
-    }
-
-    /// Records why an entry could not be applied. If pages are damaged, the state is no longer trusted, because another attempt would
-    /// fail as well.
-    fn note_failure(&self, error: &StateError) {
-        self.note_newer(error);
-        if is_damage(error) {
-            self.generations.distrust(&chain(error));
         }
     }
 
@@ -391,29 +261,9 @@ impl StateStore {
 impl StateMachine {
     /// Starts the apply thread; it ends when the last handle is dropped.
     pub(super) fn start(store: Arc<StateStore>) -> io::Result<StateMachine> {
-        // Each call of openraft is one job, and openraft waits for it.
-        let (jobs, queue) = mpsc::sync_channel::<Job>(1);
         let applier = Arc::clone(&store);
-        std::thread::Builder::new().name("apply".to_owned()).spawn(move || {
-            applier.pulse.is_mine();
-            while let Ok(job) = queue.recv() {
-                if let Job::Apply { run, done } = job {
-                    let mut result = applier.apply(run);
-                    if applier.generations.full_disk().is_closed() {
-                        // The node stops. It applies these entries after its next start.
-                        result = Ok(());
-                    }
-                    if let Err(error) = &result {
-                        applier.note_failure(error);
-                        tracing::error!(error = %chain(error), "cannot apply to the state; the node stops");
-                    }
-                    // openraft stops waiting for the result only when it stops.
-                    drop(done.send(result.map_err(io::Error::other)));
-                }
-                applier.pulse.done(1);
-            }
-            applier.pulse.retire();
-        })?;
+        let jobs = JobSender::start(Arc::clone(&store.pulse), move |jobs| applier.apply_all(jobs))?;
+        store.watches.are_published_by(jobs.thread().clone());
         Ok(StateMachine { store, jobs })
     }
 
@@ -424,23 +274,7 @@ impl StateMachine {
 
     /// Returns a handle with which the supervisor checks that the apply thread makes progress.
     pub fn watched(&self) -> Watched {
-        let (pulse, jobs) = (Arc::clone(&self.store.pulse), self.jobs.clone());
-        let asked = Arc::clone(&pulse);
-        let poke = move || {
-            asked.ask();
-            if jobs.try_send(Job::Poke).is_err() {
-                asked.done(1);
-            }
-        };
-        Watched { pulse, poke: Box::new(poke) }
-    }
-
-    async fn run(&self, run: Run) -> io::Result<()> {
-        let (done, answer) = oneshot::channel();
-        let ended = || io::Error::other("the apply thread has ended");
-        self.store.pulse.ask();
-        self.jobs.send(Job::Apply { run, done }).map_err(|_| ended())?;
-        answer.await.map_err(|_| ended())?
+        self.jobs.watched()
     }
 }
 
@@ -463,11 +297,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             bytes += super::log::weight(&next.0);
             run.push(next);
             if run.len() >= BATCH_ENTRIES_MAX || bytes >= BATCH_BYTES_MAX {
-                self.run(std::mem::take(&mut run)).await?;
+                self.jobs.apply(std::mem::take(&mut run)).await?;
                 bytes = 0;
             }
         }
-        if run.is_empty() { Ok(()) } else { self.run(run).await }
+        if run.is_empty() { Ok(()) } else { self.jobs.apply(run).await }
     }
 
     async fn try_create_snapshot_builder(&mut self, _force: bool) -> Option<SnapshotBuilder> {
@@ -475,12 +309,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        // If this fails, the node stops, and the view has the last state that was committed.
+        drop(self.jobs.commit().await);
         // The view is taken now, and entries are applied further while the file is written.
         SnapshotBuilder { store: Arc::clone(&self.store), view: Mutex::new(Some(self.store.view())) }
     }
 
     /// Waits while the disk is full, because openraft would stop the node after an error here.
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
+        self.jobs.commit().await?;
         let (store, meta) = (Arc::clone(&self.store), meta.clone());
         let verified = blocking(move || store.adopt(&meta, snapshot)).await?;
         loop {
@@ -521,15 +358,6 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             }
         };
         Ok(Snapshot { meta: verified.meta, snapshot: verified.file })
-    }
-}
-
-/// Sends the outcomes of the first entries to their callers.
-fn answer(entries: &mut [RunItem], outcomes: Vec<Outcome>) {
-    for ((_, responder), outcome) in entries.iter_mut().zip(outcomes) {
-        if let Some(responder) = responder.take() {
-            responder.send(outcome);
-        }
     }
 }
 

@@ -20,6 +20,7 @@ use konsul_state::{Changes, Index, Watched};
 use positions::Positions;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering, fence};
+use std::thread::Thread;
 use tokio::sync::Notify;
 use tokio::sync::watch::{Receiver, Sender};
 use topics::Topics;
@@ -143,6 +144,16 @@ impl Watches {
     /// The callers of the entries up to `index` are answered before the state is committed.
     pub(crate) fn answers(&self, index: Index) {
         self.shared.positions.answers(index);
+    }
+
+    /// Names the thread that commits the state. It is unparked when a task begins to wait for an index.
+    pub(crate) fn are_published_by(&self, thread: Thread) {
+        self.shared.positions.are_advanced_by(thread);
+    }
+
+    /// Returns whether a task waits for this index, or for an earlier one.
+    pub(crate) fn is_awaited(&self, index: Index) -> bool {
+        self.shared.positions.is_awaited(index)
     }
 
     /// Waits until the state has every write that this node answered.

@@ -5,6 +5,7 @@ use konsul_state::Index;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::Thread;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -25,6 +26,8 @@ pub(super) struct Positions {
 #[derive(Debug, Default)]
 struct Queue {
     next_ticket: u64,
+    /// The thread that may delay a commit until a task waits for it.
+    committer: Option<Thread>,
     by_index: BTreeMap<(u64, u64), oneshot::Sender<()>>,
 }
 
@@ -59,6 +62,14 @@ impl Positions {
         };
         // An error would mean that the sender is gone without a word: the queue lives as long as `self`.
         reached.await.unwrap_or(());
+    }
+
+    pub(super) fn are_advanced_by(&self, thread: Thread) {
+        lock(&self.queue).committer = Some(thread);
+    }
+
+    pub(super) fn is_awaited(&self, index: Index) -> bool {
+        self.lowest.load(Ordering::SeqCst) <= index.get()
     }
 
     pub(super) fn answers(&self, index: Index) {
@@ -97,7 +108,12 @@ impl Positions {
         let at = (index, queue.next_ticket);
         queue.next_ticket += 1;
         queue.by_index.insert(at, sender);
+        let is_first = index < self.lowest.load(Ordering::SeqCst);
         self.store_lowest(&queue);
+        // For a later index, the thread looks at `lowest` after it has applied the entries.
+        if is_first && index <= self.answered.load(Ordering::SeqCst) {
+            queue.committer.iter().for_each(Thread::unpark);
+        }
         let is_reached = self.applied.load(Ordering::SeqCst) >= index;
         drop(queue);
         let place = QueueEntry { positions: self, at };
