@@ -1,4 +1,4 @@
-"""Hosts on this machine, for measurements: each has a network namespace, one process, and a client for the API of Consul.
+"""Hosts on this machine, for measurements: each has an address, one process, and a client for the API of Consul.
 
 The namespaces end with the program that created them, and the network of the machine is not changed.
 """
@@ -13,7 +13,7 @@ import subprocess
 import time
 from typing import Any
 
-# The address of this program, whose requests come from there. The hosts have other addresses in 10.98.0.0/16.
+# The address of this program on the bridge. Hosts with a link have other addresses in 10.98.0.0/16.
 OWN_ADDRESS = "10.98.0.1"
 HTTP = 8500
 DNS = 8600
@@ -52,26 +52,43 @@ def isolate() -> None:
     ip("link set bridge0 up")
 
 
+def query(service: str) -> bytes:
+    """Returns a DNS query for the addresses of a service."""
+    name = b"".join(bytes([len(label)]) + label.encode() for label in (service, "service", "consul", ""))
+    # The header requests recursion and announces one question: an address (1) in the class of the internet (1).
+    return struct.pack(">6H", 1, 0x100, 1, 0, 0, 0) + name + struct.pack(">2H", 1, 1)
+
+
+def addresses_in(reply: bytes) -> int | None:
+    """Returns the number of addresses in a DNS reply, or None if it is an error."""
+    flags, answers = struct.unpack_from(">2xH2xH", reply)
+    # 0 means success, and 3 means that the name does not exist.
+    return int(answers) if flags & 15 in (0, 3) else None
+
+
 class Host:
-    """A network namespace with one process of a server or an agent."""
+    """One process of a server or an agent, with an address on loopback."""
 
     def __init__(self, name: str, address: str, work: str) -> None:
         self.name, self.address, self.dir = name, address, os.path.join(work, name)
         self.command: list[str] = []
+        # The words before the command, which give the process its network or its priority.
+        self.entry: list[str] = []
         self.process: subprocess.Popen[bytes] | None = None
         os.mkdir(self.dir)
-        ip(f"netns add {name}")
-        ip(f"-n {name} link set lo up")
-        ip(f"link add {name} type veth peer name eth0 netns {name}")
-        ip(f"-n {name} address add {address}/16 dev eth0")
-        ip(f"-n {name} link set eth0 up")
-        ip(f"link set {name} master bridge0 up")
 
     def start(self) -> None:
         """Starts the process. The kernel kills it when the thread that started it ends."""
-        command = ["setpriv", "--pdeathsig", "KILL", "ip", "netns", "exec", self.name, *self.command]
+        command = ["setpriv", "--pdeathsig", "KILL", *self.entry, *self.command]
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def stop(self) -> None:
+        """Stops the process as a service manager does."""
+        if self.process is not None:
+            self.process.terminate()
+            self.process.wait()
+        self.process = None
 
     def kill(self) -> None:
         """Kills the process, if it runs."""
@@ -79,16 +96,6 @@ class Host:
             self.process.kill()
             self.process.wait()
         self.process = None
-
-    def disconnect(self) -> None:
-        """Lets the link of the host fail. Nothing closes its connections."""
-        ip(f"link set {self.name} down")
-
-    def restart(self) -> None:
-        """Starts the host again after any failure."""
-        self.kill()
-        ip(f"link set {self.name} up")
-        self.start()
 
     @property
     def log(self) -> str:
@@ -106,12 +113,10 @@ class Host:
         """The processor time of the process. Its clock is more precise than /proc, which counts hundredths of a second."""
         return time.clock_gettime((~self.pid << 3) | 2)
 
-    def uses(self, server: "Host") -> bool:
-        """Returns whether this agent is connected to the server."""
-        remote = f"{socket.inet_aton(server.address)[::-1].hex().upper()}:{RPC:04X}"
-        with open(f"/proc/{self.pid}/net/tcp", encoding="ascii") as file:
-            # The third column is the remote address, and the fourth one the state: 01 is an established connection.
-            return any(line.split()[2:4] == [remote, "01"] for line in file)
+    def memory_mib(self) -> float:
+        """Returns the anonymous memory of the process."""
+        with open(f"/proc/{self.pid}/status", encoding="utf-8") as file:
+            return next(int(line.split()[1]) for line in file if line.startswith("RssAnon:")) / 1024
 
     def ask(self, method: str, path: str, body: Any = None, timeout: float = 10) -> tuple[http.client.HTTPResponse, bytes]:
         """Sends a request on a new connection."""
@@ -149,14 +154,41 @@ class Host:
 
     def instances(self, service: str) -> int:
         """Returns the number of addresses in the answer to a DNS query."""
-        name = b"".join(bytes([len(label)]) + label.encode() for label in (service, "service", "consul", ""))
-        # The header requests recursion and announces one question: an address (1) in the class of the internet (1).
-        query = struct.pack(">6H", 1, 0x100, 1, 0, 0, 0) + name + struct.pack(">2H", 1, 1)
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.settimeout(5)
-            client.sendto(query, (self.address, DNS))
-            flags, answers = struct.unpack_from(">2xH2xH", client.recv(4096))
-        # 0 means success, and 3 means that the name does not exist.
-        if flags & 15 not in (0, 3):
-            raise ValueError(f"{self.name}: DNS error {flags & 15}")
-        return int(answers)
+            client.sendto(query(service), (self.address, DNS))
+            found = addresses_in(client.recv(4096))
+        if found is None:
+            raise ValueError(f"{self.name}: DNS reports an error")
+        return found
+
+
+class LinkedHost(Host):
+    """A host with a network namespace of its own, and a link to the bridge."""
+
+    def __init__(self, name: str, address: str, work: str) -> None:
+        super().__init__(name, address, work)
+        self.entry = ["ip", "netns", "exec", name]
+        ip(f"netns add {name}")
+        ip(f"-n {name} link set lo up")
+        ip(f"link add {name} type veth peer name eth0 netns {name}")
+        ip(f"-n {name} address add {address}/16 dev eth0")
+        ip(f"-n {name} link set eth0 up")
+        ip(f"link set {name} master bridge0 up")
+
+    def disconnect(self) -> None:
+        """Lets the link of the host fail. Nothing closes its connections."""
+        ip(f"link set {self.name} down")
+
+    def restart(self) -> None:
+        """Starts the host again after any failure."""
+        self.kill()
+        ip(f"link set {self.name} up")
+        self.start()
+
+    def uses(self, server: Host) -> bool:
+        """Returns whether this agent is connected to the server."""
+        remote = f"{socket.inet_aton(server.address)[::-1].hex().upper()}:{RPC:04X}"
+        with open(f"/proc/{self.pid}/net/tcp", encoding="ascii") as file:
+            # The third column is the remote address, and the fourth one the state: 01 is an established connection.
+            return any(line.split()[2:4] == [remote, "01"] for line in file)

@@ -92,12 +92,11 @@ def window(seconds):
 class Konsul(ConsulApi):
     """Three nodes with mutual TLS between them, which scripts/demo starts."""
 
-    name = "Konsul"
-
-    def __init__(self, work, programs):
+    def __init__(self, work, programs, name="Konsul"):
+        self.name = name
         self.program = os.path.join(programs, "konsuld")
         self.ctl = os.path.join(programs, "konsulctl")
-        directory = os.path.join(work, "konsul")
+        directory = os.path.join(work, name.lower())
         command = [os.path.join(ROOT, "scripts/demo"), "--keep", "--json", "--bin", programs, "--dir", directory]
         self.demo = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
         try:

@@ -11,7 +11,7 @@ import urllib.error
 import urllib.request
 
 from bench import measure
-from bench.clusters import LIMIT
+from bench.clusters import LIMIT, Konsul
 
 KILLS = 5
 
@@ -74,7 +74,7 @@ def wait_until_ready(cluster):
 
 def with_many_keys(cluster, keys):
     """Measures one cluster with many keys."""
-    via = "batch" if cluster.name == "Konsul" else "txn"
+    via = "batch" if isinstance(cluster, Konsul) else "txn"
     began = time.monotonic()
     measure.output(cluster.bench("load", "--keys", str(keys), "--via", via))
     figures = {"load": time.monotonic() - began, "memory": measure.anonymous(cluster)}
