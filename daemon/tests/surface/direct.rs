@@ -3,8 +3,10 @@
 use crate::calm_cluster;
 use crate::client::{self, Address, Answer, Request};
 use crate::support::{Node, wait_until};
+use serde_json::{Value, json};
 use std::io::{BufReader, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// Longer than any request takes.
@@ -159,4 +161,38 @@ fn a_stale_read_of_the_leader_shows_the_write_before_it() {
         assert_eq!(client.answer().status, 200);
         assert_eq!(client.answer().body, value.as_bytes());
     }
+}
+
+/// Gives many keys these flags, in transactions that follow each other so closely that a server does not commit each of them.
+fn flood(client: &mut Connection, flags: RangeInclusive<u32>) {
+    for flags in flags {
+        let set = |key| json!({ "KV": { "Verb": "set", "Key": format!("flood/{key}"), "Flags": flags } });
+        let body = Value::from_iter((0..20).map(set)).to_string();
+        client.send(&format!("PUT /v1/txn HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}", body.len()));
+        assert_eq!(client.answer().status, 200);
+    }
+}
+
+#[test]
+fn readers_and_watchers_get_the_last_of_many_writes() {
+    let cluster = calm_cluster("");
+    let (leader, follower) = (&cluster.nodes[cluster.leader()], &cluster.nodes[cluster.followers()[0]]);
+    let mut writer = Connection::to(leader.http);
+    let flags = |answer: &Answer| serde_json::from_slice::<Value>(&answer.body).unwrap()[0]["Flags"].clone();
+    let reads = [(leader, "stale"), (leader, ""), (leader, "consistent"), (follower, ""), (follower, "consistent")];
+    for (last, (node, mode)) in (4..).step_by(4).zip(reads.iter().cycle().take(50)) {
+        let mut reader = Connection::to(node.http);
+        flood(&mut writer, last - 3..=last);
+        reader.send(&get(&format!("flood/0?{mode}")));
+        assert_eq!(flags(&reader.answer()), last, "{} ?{mode}", node.name);
+    }
+    // No read makes the server commit this write.
+    let mut watcher = Connection::to(follower.http);
+    watcher.send(&get("flood/end"));
+    let index = watcher.answer().header("X-Consul-Index").unwrap().to_owned();
+    watcher.send(&get(&format!("flood/end?raw&index={index}&wait=10m")));
+    wait_for_waiters(follower, 1);
+    flood(&mut writer, 1..=4);
+    writer.send(&put("flood/end", "last"));
+    assert_eq!(watcher.answer().body, b"last");
 }

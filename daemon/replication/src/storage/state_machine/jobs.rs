@@ -119,12 +119,13 @@ impl Jobs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft_types::{EntryPayload, LogId};
+    use crate::raft_types::{CommittedLeaderId, EntryPayload, LogId};
     use std::sync::atomic::{AtomicBool, Ordering};
     use std::time::Duration;
 
     fn run() -> Run {
-        vec![(Entry { log_id: LogId::default(), payload: EntryPayload::Blank }, None)]
+        let log_id = LogId::new(CommittedLeaderId { term: 1, node_id: 1 }, 1);
+        vec![(Entry { log_id, payload: EntryPayload::Blank }, None)]
     }
 
     #[tokio::test]
