@@ -29,6 +29,16 @@ const CONFIRMED_WITHIN: Duration = Duration::from_millis(1_750);
 pub(super) struct Connection {
     pub(super) requests: SendRequest<Body>,
     pub(super) line: Line,
+    pub(super) purpose: Purpose,
+}
+
+/// The requests for which a connection is used. After most other requests, a server no longer confirms empty lines on a connection, so the
+/// host would have to repeat its request every three seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// Requests during which this host shows that it is alive.
+    Heartbeats,
+    Others,
 }
 
 /// A stream in both directions.

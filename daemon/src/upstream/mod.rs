@@ -12,7 +12,7 @@ mod watches;
 use crate::telemetry::chain;
 use crate::tls::AgentTls;
 use bytes::Bytes;
-use connection::{Connection, Line};
+use connection::{Connection, Line, Purpose};
 use http_body_util::{BodyExt as _, Either, Full};
 use hyper::body::{Body as _, Incoming};
 use hyper::client::conn::http1;
@@ -116,9 +116,9 @@ struct Pool {
 
 impl Pool {
     /// Returns a connection that is ready for a request: the one that was used last, so that the others become idle.
-    fn take(&mut self) -> Option<Connection> {
+    fn take(&mut self, purpose: Purpose) -> Option<Connection> {
         self.kept.retain(|(connection, _)| !connection.requests.is_closed());
-        let at = self.kept.iter().rposition(|(connection, _)| connection.requests.is_ready())?;
+        let at = self.kept.iter().rposition(|(kept, _)| kept.purpose == purpose && kept.requests.is_ready())?;
         Some(self.kept.remove(at).0)
     }
 
@@ -278,7 +278,7 @@ impl Upstream {
     /// Sends a request that is answered when something has changed, however long that takes. Returns `None` if the server is silent. Does not
     /// wait for other requests.
     pub async fn ask_for_change(&self, mut request: Request<Body>) -> Option<Result<Response<Bytes>, UpstreamError>> {
-        let (server, mut connection) = match self.connection(None).await {
+        let (server, mut connection) = match self.connection(Purpose::Heartbeats).await {
             Ok(found) => found,
             Err(error) => return Some(Err(error)),
         };
@@ -315,16 +315,10 @@ impl Upstream {
     /// Sends a request. If no server has processed it, another server gets it. If its connection was lost, it is sent once more if it is a
     /// `GET` without a body.
     pub async fn send(&self, request: Request<Body>) -> Result<Response<Incoming>, UpstreamError> {
-        let Shared { connecting, watches_connecting, .. } = &*self.shared;
-        self.exchange(request, if self.is_watching { watches_connecting } else { connecting }).await
-    }
-
-    /// `turns`: limits the connections that are opened at the same time.
-    async fn exchange(&self, request: Request<Body>, turns: &Semaphore) -> Result<Response<Incoming>, UpstreamError> {
         let mut again = repeatable(&request);
         let mut request = request;
         for _ in 0..TRIES_MAX {
-            let (server, mut connection) = self.connection(Some(turns)).await?;
+            let (server, mut connection) = self.connection(Purpose::Others).await?;
             let sent = connection.requests.try_send_request(request).await;
             let mut error = match sent {
                 Ok(response) => {
@@ -354,25 +348,32 @@ impl Upstream {
             // This host stops, and waits until all connections have ended. Servers do not close idle ones.
             return;
         }
+        let has_room = pool.kept.len() < KEPT_MAX || connection.purpose == Purpose::Heartbeats;
         if response.headers().get(CONNECTION).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"close")) {
             pool.leave(server);
-        } else if pool.servers.current() == Some(server) && pool.kept.len() < KEPT_MAX {
+        } else if pool.servers.current() == Some(server) && has_room {
             pool.kept.push((connection, since_boot()));
         }
     }
 
     /// Returns a connection that is not in use, and its server.
-    fn kept(&self) -> Option<(String, Connection)> {
+    fn kept(&self, purpose: Purpose) -> Option<(String, Connection)> {
         let mut pool = self.pool();
         let server = pool.servers.current()?.to_owned();
-        Some((server, pool.take()?))
+        Some((server, pool.take(purpose)?))
     }
 
     /// Returns a connection, and its server.
-    async fn connection(&self, turns: Option<&Semaphore>) -> Result<(String, Connection), UpstreamError> {
+    async fn connection(&self, purpose: Purpose) -> Result<(String, Connection), UpstreamError> {
         let began = Instant::now();
+        // Limits the connections that are opened at the same time.
+        let turns = match purpose {
+            Purpose::Heartbeats => None,
+            Purpose::Others if self.is_watching => Some(&self.shared.watches_connecting),
+            Purpose::Others => Some(&self.shared.connecting),
+        };
         loop {
-            if let Some(kept) = self.kept() {
+            if let Some(kept) = self.kept(purpose) {
                 return Ok(kept);
             }
             let turn = match turns {
@@ -382,7 +383,7 @@ impl Upstream {
                         why: format!("{CONNECTING_MAX} other requests of this host try to connect"),
                     })?;
                     // A connection may be free by now.
-                    if let Some(kept) = self.kept() {
+                    if let Some(kept) = self.kept(purpose) {
                         return Ok(kept);
                     }
                     Some(turn)
@@ -392,7 +393,7 @@ impl Upstream {
             let mut why = "no server is known".to_owned();
             let servers = self.pool().servers.all();
             for server in servers {
-                let connected = timeout(CONNECT_MAX, self.connect(&server)).await;
+                let connected = timeout(CONNECT_MAX, self.connect(&server, purpose)).await;
                 why = match connected {
                     Ok(Ok(connection)) => {
                         self.pool().is_unconnected = false;
@@ -412,7 +413,7 @@ impl Upstream {
         }
     }
 
-    async fn connect(&self, server: &str) -> io::Result<Connection> {
+    async fn connect(&self, server: &str, purpose: Purpose) -> io::Result<Connection> {
         let (pin, given_up) = {
             let pool = self.pool();
             (pool.pin, pool.given_up.clone())
@@ -428,7 +429,7 @@ impl Upstream {
                 tracing::debug!(server, %error, "the connection to a server has ended");
             }
         }));
-        Ok(Connection { requests, line })
+        Ok(Connection { requests, line, purpose })
     }
 }
 
@@ -501,7 +502,7 @@ mod tests {
             far.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
         };
         let (response, ()) = tokio::join!(sent, answered);
-        upstream.keep(SERVER, Connection { requests, line }, &response.unwrap());
+        upstream.keep(SERVER, Connection { requests, line, purpose: Purpose::Others }, &response.unwrap());
         far
     }
 
@@ -523,6 +524,17 @@ mod tests {
         upstream.pool().confirm(since_boot() + IDLE_MAX);
         let closed = timeout(Duration::from_secs(10), server.read_to_end(&mut Vec::new())).await;
         closed.expect("the connection is still open").unwrap();
+    }
+
+    #[tokio::test]
+    async fn heartbeats_use_no_connection_of_other_requests() {
+        let upstream = upstream(&TaskTracker::new());
+        let _server = exchange(&upstream).await;
+        while !upstream.pool().kept[0].0.requests.is_ready() {
+            tokio::task::yield_now().await;
+        }
+        assert!(upstream.kept(Purpose::Heartbeats).is_none());
+        assert!(upstream.kept(Purpose::Others).is_some());
     }
 
     #[tokio::test]

@@ -1,6 +1,6 @@
 //! Prefers near servers. If a cluster has servers in two sites, its hosts would otherwise use the distant ones as often as their own.
 
-use super::{CONNECT_MAX, Upstream};
+use super::{CONNECT_MAX, Purpose, Upstream};
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -33,7 +33,7 @@ impl Upstream {
 
     async fn measured(&self, server: String) -> (String, Option<Duration>) {
         let began = Instant::now();
-        let connected = timeout(CONNECT_MAX, self.connect(&server)).await;
+        let connected = timeout(CONNECT_MAX, self.connect(&server, Purpose::Others)).await;
         let time = connected.is_ok_and(|connected| connected.is_ok()).then(|| began.elapsed());
         (server, time)
     }
