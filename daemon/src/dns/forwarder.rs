@@ -322,8 +322,8 @@ impl Forwarder {
         if may_use_token(question) { self.upstream.revoked().get() } else { self.upstream.dns_rights() }
     }
 
-    /// Carries out a request on the runtime of the connections. This is no `async fn`, whose future would contain the request, and so would
-    /// that of each query that only waits for it.
+    /// Carries out a request on the runtime of the connections. An `async fn` would store the large future of the request in the task of
+    /// each waiting query.
     fn on_runtime<T: Send + 'static>(&self, request: impl Future<Output = T> + Send + 'static) -> AbortOnDropHandle<T> {
         AbortOnDropHandle::new(self.runtime.spawn(request))
     }

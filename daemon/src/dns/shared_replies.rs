@@ -8,7 +8,7 @@ use tokio::sync::OnceCell;
 /// The length of the id with which a query and its reply begin.
 const ID_BYTES: usize = 2;
 
-/// The reply of a server; `None`: there is none.
+/// The reply of a server; `None`: no server has replied in time.
 type Shared = OnceCell<Option<Vec<u8>>>;
 
 #[derive(Debug, PartialEq, Eq, Hash)]

@@ -99,7 +99,7 @@ struct Pool {
     servers: Servers,
     /// SHA-256 of the public key of the cluster's authority.
     pin: [u8; 32],
-    /// Connections to the server in use, in the order of their last use, whose time they have. Some of them still receive a response.
+    /// Connections to the server in use, each with the time of its last use, the newest one last. Some of them still receive a response.
     kept: Vec<(Connection, Duration)>,
     /// Cancelled when the server in use is given up, which ends its connections.
     given_up: CancellationToken,

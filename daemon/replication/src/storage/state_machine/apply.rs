@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 /// Upper bound of the results that wait for the commit. Beyond it, the callers are answered before more entries are applied.
 const RESULT_BYTES_MAX: usize = 16 << 20;
-/// How long a transaction takes further entries. Queries that already wait for a key hear of its change as much later.
+/// How long a transaction takes further entries. A query that already waits for a key may be woken this much later.
 const OPEN_MAX: Duration = Duration::from_millis(20);
 /// A transaction that changed fewer keys is committed at once.
 const BUSY_KEYS_MIN: usize = 16;
@@ -36,9 +36,9 @@ struct Applied {
 struct Committed {
     /// The index of the last one.
     last: Index,
-    /// The number of the first ones, whose callers are answered.
+    /// The number of entries at the beginning whose callers were answered before the commit.
     answered: usize,
-    /// One for each of the others.
+    /// One for each of the remaining entries.
     outcomes: Vec<Outcome>,
     times: Times,
     changes: Changes,

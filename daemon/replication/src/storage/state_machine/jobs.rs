@@ -87,7 +87,7 @@ impl Jobs {
     }
 
     /// Reports that the entries so far are applied, and waits for further ones for the same transaction. Returns `None` if the caller has to
-    /// commit: at this time, for a job without entries, or as soon as `is_needed` holds, whose change must unpark this thread.
+    /// commit: at `until`, for a job without entries, or as soon as `is_needed` holds. A thread that makes it hold must unpark this one.
     pub(super) fn more(&mut self, until: Instant, is_needed: impl Fn() -> bool) -> Option<Run> {
         while let Some(left) = until.checked_duration_since(Instant::now()).filter(|_| !is_needed()) {
             self.report(Ok(()));
