@@ -17,7 +17,18 @@ use std::process::Command;
 
 /// The modules of konsuld and konsul-replication from the lowest to the highest layer. A module may only use modules of lower layers.
 const FLOORS: [&[&str]; 13] = [
-    &["clock", "durable", "go_format", "jwt", "shutdown", "systemd", "telemetry", "text_file", "raft_types"],
+    &[
+        "clock",
+        "durable",
+        "go_format",
+        "jwt",
+        "memory_limit",
+        "shutdown",
+        "systemd",
+        "telemetry",
+        "text_file",
+        "raft_types",
+    ],
     &["metrics", "tls", "watch"],
     &["fetch", "upstream"],
     &["agent", "storage"],

@@ -12,6 +12,7 @@ pub mod durable;
 #[cfg(test)]
 #[path = "../../tests/mangled/mod.rs"]
 mod mangled;
+pub mod memory_limit;
 pub mod metrics;
 pub mod peer;
 pub mod raft;

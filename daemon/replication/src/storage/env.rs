@@ -4,11 +4,14 @@ use crate::durable;
 use heed::{Env, EnvFlags, EnvOpenOptions, MdbError, WithoutTls};
 use konsul_api::number::to_u64;
 use rustix::fs::MemfdFlags;
+use rustix::mm::{Advice, madvise};
 use std::fs::{self, OpenOptions};
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::ptr;
 use std::time::Duration;
 
 /// The options for opening an environment.
@@ -119,6 +122,14 @@ fn remove_lock(path: &Path) -> Result<(), EnvError> {
 pub(super) fn trim(path: &Path, env: &Env<WithoutTls>) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(path.join("data.mdb"))?;
     if file.metadata()?.len() > file_bytes(env) { file.set_len(file_bytes(env)) } else { Ok(()) }
+}
+
+/// Tells the kernel whether it reads ahead in the map at these addresses.
+#[expect(unsafe_code, reason = "LMDB gives such advice only when it opens a file")]
+pub(super) fn set_read_ahead(map: Range<usize>, is_on: bool) -> io::Result<()> {
+    let advice = if is_on { Advice::Normal } else { Advice::Random };
+    // SAFETY: neither advice changes the content of any memory, and the kernel refuses addresses that are not mapped.
+    Ok(unsafe { madvise(ptr::without_provenance_mut(map.start), map.len(), advice) }?)
 }
 
 /// Returns the page size of the machine on which the environment was created: 4 KiB on most, 16 or 64 KiB on some.

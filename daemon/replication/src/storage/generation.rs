@@ -18,6 +18,7 @@
 
 use super::env::{self, EnvError, EnvOptions};
 use super::full_disk::{FullDisk, is_full, is_read_only};
+use super::read_ahead::ReadAhead;
 use crate::durable;
 use crate::telemetry::chain;
 use konsul_state::{StateError, Store};
@@ -99,12 +100,18 @@ pub(super) struct Generation {
     number: u64,
     path: PathBuf,
     store: Store,
+    read_ahead: ReadAhead,
 }
 
 impl Generation {
     /// Returns the tables of the state.
     pub(super) fn store(&self) -> &Store {
         &self.store
+    }
+
+    /// Adapts the read-ahead of the kernel to the current sizes of the state and the memory.
+    pub(super) fn adapt_read_ahead(&self) {
+        self.read_ahead.adapt(&self.store);
     }
 
     /// Returns the space that a failed transaction took.
@@ -310,7 +317,10 @@ impl Generations {
         let map_bytes_max = self.options.map_bytes_max.saturating_mul(2).saturating_add(MAP_BYTES_BEYOND);
         let env = env::open(&path, &EnvOptions { map_bytes_max, ..self.options });
         let store = Store::open(env.map_err(|source| GenerationError::Env { source })?);
-        Ok(Generation { number, path, store: store.map_err(|source| GenerationError::Tables { source })? })
+        let store = store.map_err(|source| GenerationError::Tables { source })?;
+        let generation = Generation { number, path, store, read_ahead: ReadAhead::default() };
+        generation.adapt_read_ahead();
+        Ok(generation)
     }
 
     fn read_trust(&self) -> Result<Result<u64, Distrust>, GenerationError> {

@@ -17,6 +17,7 @@ mod newer_version;
 mod offline_recovery;
 mod open_error;
 mod page_size;
+mod read_ahead;
 pub mod records;
 mod recovery;
 mod scratch;

@@ -163,6 +163,11 @@ impl StateStore {
         Ok(env::file_use(current.store().env(), pages))
     }
 
+    /// Adapts the read-ahead of the kernel to the current sizes of the state and the memory.
+    pub fn adapt_read_ahead(&self) {
+        self.current.load().adapt_read_ahead();
+    }
+
     /// Returns the size at which the node stops accepting writes that add data.
     pub fn bytes_max(&self) -> u64 {
         to_u64(self.generations.bytes_max())

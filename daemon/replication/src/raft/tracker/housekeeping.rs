@@ -14,6 +14,8 @@ use std::time::Duration;
 const HOUSEKEEPING: Duration = Duration::from_millis(500);
 /// Housekeeping rounds between two flushes of the state.
 const ROUNDS_PER_SYNC: u64 = 120;
+/// Housekeeping rounds between two comparisons of the state with the memory.
+const ROUNDS_PER_MEMORY: u64 = 10;
 /// A node whose disk is short of space builds a snapshot after this much log.
 const LOG_BYTES_SHORT: u64 = 1 << 20;
 /// Such a node also keeps this much log for a slow follower, because a snapshot would reach it later than these entries.
@@ -53,6 +55,9 @@ impl Housekeeper {
             self.replica.pool.retain(members.nodes().map(|(id, info)| (*id, info)));
             self.snapshot_if_due(&now, &files).await;
             self.purge_if_due(&now, &files).await;
+            if rounds.is_multiple_of(ROUNDS_PER_MEMORY) {
+                self.replica.state().adapt_read_ahead();
+            }
             // The state is synced once a minute, outside the apply thread, so that a bad disk is detected before it matters. It is also
             // synced soon after the start, because the kernel reports a failed write of an earlier process to the first flush.
             if rounds % ROUNDS_PER_SYNC == 1 {

@@ -1,0 +1,67 @@
+//! The memory that this process may use, including the cache of its files.
+
+use std::fs;
+use std::path::Path;
+
+/// Returns the memory of the machine, or the limit of a control group if that is lower. An operator can change both at any time.
+pub fn bytes() -> Option<u64> {
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| machine_bytes(&text));
+    group_bytes(Path::new("/sys/fs/cgroup"), &groups).into_iter().chain(machine).min()
+}
+
+fn machine_bytes(meminfo: &str) -> Option<u64> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    Some(line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? * 1024)
+}
+
+/// Returns the lowest memory limit of the control groups in `groups`, the content of /proc/self/cgroup, and of their parents.
+/// `MemoryHigh=` counts as a limit, because the kernel slows the process down beyond it.
+fn group_bytes(root: &Path, groups: &str) -> Option<u64> {
+    let limits = groups.lines().flat_map(|line| {
+        let mut fields = line.splitn(3, ':').skip(1);
+        let (controllers, path) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
+        let (mount, files): (_, &[&str]) = match controllers {
+            "" => (root.to_owned(), &["memory.max", "memory.high"]),
+            named if named.split(',').any(|name| name == "memory") => (root.join("memory"), &["memory.limit_in_bytes"]),
+            _ => (root.to_owned(), &[]),
+        };
+        // In a container, the path may be that of the host, which is not mounted. Then the limit is at the root.
+        let inner = mount.join(path.trim_start_matches('/'));
+        let around: Vec<_> = inner.ancestors().take_while(|dir| dir.starts_with(&mount)).map(Path::to_owned).collect();
+        around.into_iter().flat_map(move |dir| files.iter().map(move |file| dir.join(file)))
+    });
+    // "max" is not a number and means no limit.
+    limits.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok()).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_around_the_process_counts() {
+        let root = tempfile::tempdir().unwrap();
+        let put = |file: &str, text: &str| {
+            let path = root.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        };
+        put("system.slice/memory.max", "900\n");
+        put("system.slice/konsul.service/memory.max", "max\n");
+        put("system.slice/konsul.service/memory.high", "700\n");
+        put("memory/memory.limit_in_bytes", "500\n");
+        put("memory/a/memory.limit_in_bytes", "800\n");
+        let table = [
+            ("0::/system.slice/konsul.service\n", Some(700)),
+            ("0::/system.slice/other.service\n", Some(900)),
+            ("0::/\n", None),
+            ("5:cpu,memory:/a/b\n4:pids:/\n0::/\n", Some(500)),
+            ("", None),
+        ];
+        for (groups, expected) in table {
+            assert_eq!(group_bytes(root.path(), groups), expected, "{groups:?}");
+        }
+        assert_eq!(machine_bytes("MemFree: 1 kB\nMemTotal:       24685340 kB\n"), Some(24_685_340 << 10));
+    }
+}

@@ -1,0 +1,95 @@
+//! Switches the read-ahead of the kernel off while the state is too large for the memory.
+//!
+//! For a page that is not in memory, the kernel also reads its neighbours, often megabytes. That quickly loads a state that fits. In a larger
+//! one, the neighbours displace the pages that are needed, and requests take about 20 times as long.
+
+use super::env;
+use crate::memory_limit;
+use crate::telemetry::chain;
+use konsul_state::Store;
+use std::error::Error;
+use std::fs;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The state fits if the memory is this many times as large. The process, the log and the snapshots need the rest.
+const MEMORY_PER_STATE: u64 = 2;
+
+/// The read-ahead in the map of one environment.
+#[derive(Debug, Default)]
+pub(super) struct ReadAhead {
+    is_off: AtomicBool,
+}
+
+impl ReadAhead {
+    /// Adapts to the current sizes of the state and the memory.
+    pub(super) fn adapt(&self, store: &Store) {
+        let Some(memory_bytes) = memory_limit::bytes() else { return };
+        if let Err(error) = self.adapt_to(store, memory_bytes) {
+            tracing::warn!(error = chain(&*error), "cannot adapt the read-ahead to the size of the state");
+        }
+    }
+
+    fn adapt_to(&self, store: &Store, memory_bytes: u64) -> Result<(), Box<dyn Error>> {
+        let state_bytes = env::file_bytes(store.env());
+        let is_large = state_bytes > memory_bytes / MEMORY_PER_STATE;
+        if self.is_off.load(Ordering::Relaxed) == is_large {
+            return Ok(());
+        }
+        env::set_read_ahead(map_of(store)?, !is_large)?;
+        self.is_off.store(is_large, Ordering::Relaxed);
+        if is_large {
+            tracing::warn!(
+                state_bytes,
+                memory_bytes,
+                "the state takes over half of the memory; reads may wait for the disk"
+            );
+        } else {
+            tracing::info!(state_bytes, memory_bytes, "the state fits into the memory again");
+        }
+        Ok(())
+    }
+}
+
+/// Returns the addresses at which the file is mapped. LMDB does not tell them, but its values point into the map.
+fn map_of(store: &Store) -> Result<Range<usize>, Box<dyn Error>> {
+    let view = store.view()?;
+    let (log_id, _) = view.position()?.ok_or("the state is empty")?;
+    let maps = fs::read("/proc/self/maps")?;
+    let found =
+        String::from_utf8_lossy(&maps).lines().filter_map(addresses).find(|map| map.contains(&log_id.as_ptr().addr()));
+    Ok(found.ok_or("/proc/self/maps does not list the state")?)
+}
+
+/// Returns the addresses at the beginning of a line of /proc/self/maps.
+fn addresses(line: &str) -> Option<Range<usize>> {
+    let (start, end) = line.split_once(' ')?.0.split_once('-')?;
+    Some(usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::EnvOptions;
+    use konsul_state::Index;
+
+    #[test]
+    fn the_kernel_reads_ahead_only_while_the_state_fits() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = EnvOptions { map_bytes_max: 1 << 26, readers_max: 4, durable: false };
+        let store = Store::open(env::open(dir.path(), &options).unwrap()).unwrap();
+        let mut batch = store.batch().unwrap();
+        batch.set_position(Index::new(1), b"log id", None).unwrap();
+        batch.commit().unwrap();
+        let is_random = || {
+            let maps = fs::read_to_string("/proc/self/smaps").unwrap();
+            let (_, of_state) = maps.split_once(dir.path().join("data.mdb").to_str().unwrap()).unwrap();
+            of_state.lines().find(|line| line.starts_with("VmFlags:")).unwrap().contains(" rr")
+        };
+        let (read_ahead, enough) = (ReadAhead::default(), 2 * env::file_bytes(store.env()));
+        for (memory_bytes, expected) in [(enough, false), (enough - 1, true), (1, true), (enough, false)] {
+            read_ahead.adapt_to(&store, memory_bytes).unwrap();
+            assert_eq!(is_random(), expected, "{memory_bytes}");
+        }
+    }
+}
