@@ -168,7 +168,7 @@ impl Joined {
         let Joined { config, loaded, clock, metrics, supervisor, identity, is_first_use, lock } = self;
         let configured = Box::new(loaded.config().clone());
         let (tasks, stop, stop_http) = (TaskTracker::new(), CancellationToken::new(), CancellationToken::new());
-        supervise::feel_runtimes(&tasks, http_runtime, &metrics.supervision, &stop);
+        supervise::feel_runtimes(&tasks, http_runtime, &metrics.supervision, supervise::AGENT_NAP, &stop);
         let limits = LiveLimits::new(config.http.limits.clone());
         let reloads = metrics.supervision.reload.clone();
         let reloader = Reloader::new(loaded, limits.clone(), None, reloads, supervisor.clone());

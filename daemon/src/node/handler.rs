@@ -18,6 +18,7 @@ use bytes::Bytes;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 /// Services for other members, apart from consensus.
@@ -49,6 +50,7 @@ pub(super) struct Handler {
     token: ArcSwapOption<Token>,
     /// Connections of hosts without a server, for the HTTP API.
     agents: mpsc::Sender<AgentConnection>,
+    http_runtime: Handle,
 }
 
 impl Handler {
@@ -57,6 +59,7 @@ impl Handler {
         snapshots: PathBuf,
         promise: FoundingPromise,
         agents: mpsc::Sender<AgentConnection>,
+        http_runtime: Handle,
     ) -> Handler {
         let (consensus, services, enroller) = Default::default();
         Handler {
@@ -68,6 +71,7 @@ impl Handler {
             enroller,
             token: ArcSwapOption::empty(),
             agents,
+            http_runtime,
         }
     }
 
@@ -190,6 +194,10 @@ impl PeerHandler for Handler {
 
     fn may_enrol(&self, from: IpAddr) -> bool {
         self.enroller.get().is_none_or(|enroller| enroller.may_try(from.to_canonical()))
+    }
+
+    fn agent_runtime(&self) -> Handle {
+        self.http_runtime.clone()
     }
 
     fn agent(&self, connection: AgentConnection) {

@@ -42,9 +42,6 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Connections of hosts without a server that wait for the HTTP API.
-const AGENTS_WAITING_MAX: usize = 64;
-
 /// Tasks and runtimes that all phases use.
 struct Work {
     tasks: TaskTracker,
@@ -107,7 +104,13 @@ impl Node {
         let work = Work { tasks: TaskTracker::new(), stop: CancellationToken::new(), http: http_runtime.clone() };
         let mut open = self.open_ports(&work).await?;
         conditions.listening.met();
-        supervise::feel_runtimes(&work.tasks, http_runtime, &self.metrics.supervision, &work.stop);
+        supervise::feel_runtimes(
+            &work.tasks,
+            http_runtime,
+            &self.metrics.supervision,
+            supervise::SERVER_NAP,
+            &work.stop,
+        );
         self.sight.lobby(&open.lobby);
         let files = self.follow_files(&open.limits, hangups, &work);
         let identified = self.identify(&mut open, stop).await;
@@ -130,8 +133,9 @@ impl Node {
         rejoin::recall(&self.config.storage.data_dir, pool.disks())?;
         let snapshots = self.storage.state.store().snapshots().path().to_owned();
         let nobody = build::local(&self.config, None);
-        let (agents, from_agents) = mpsc::channel(AGENTS_WAITING_MAX);
-        let handler = Arc::new(Handler::new(nobody, snapshots, build::promise(&self.config, self.clock), agents));
+        let (agents, from_agents) = mpsc::channel(peer::AGENT_HANDSHAKES_MAX);
+        let promise = build::promise(&self.config, self.clock);
+        let handler = Arc::new(Handler::new(nobody, snapshots, promise, agents, work.http.clone()));
         let token = self.token()?;
         if let Some(token) = &token {
             handler.hold(Arc::clone(token));

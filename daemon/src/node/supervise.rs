@@ -18,9 +18,12 @@ use tokio_util::task::TaskTracker;
 /// Pause between two checks whether this node has caught up, if the leader answers at once.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Interval for measuring the delay of a runtime, and the number of intervals in ten seconds.
-const NAP: Duration = Duration::from_millis(250);
-const NAPS: u32 = 40;
+/// Interval for measuring the delay of a runtime. On a server, a short delay can cause an election.
+pub(super) const SERVER_NAP: Duration = Duration::from_millis(250);
+/// On an agent, only seconds matter, and the measurement would be most of its work.
+pub(super) const AGENT_NAP: Duration = Duration::from_secs(2);
+/// The metric shows the longest delay in two such windows.
+const LAG_WINDOW: Duration = Duration::from_secs(10);
 
 /// The conditions for a ready node.
 pub(super) struct Conditions {
@@ -140,25 +143,26 @@ pub(super) fn feel_runtimes(
     tasks: &TaskTracker,
     http: &Handle,
     metrics: &SupervisionMetrics,
+    nap: Duration,
     stop: &CancellationToken,
 ) {
-    tasks.spawn(feel_lag(metrics.clone(), "raft", stop.clone()));
-    tasks.spawn_on(feel_lag(metrics.clone(), "http", stop.clone()), http);
+    tasks.spawn(feel_lag(metrics.clone(), "raft", nap, stop.clone()));
+    tasks.spawn_on(feel_lag(metrics.clone(), "http", nap, stop.clone()), http);
 }
 
 /// Measures how late the current runtime wakes its tasks. The metric shows the maximum of the current and the previous window, so
 /// that every scrape sees it.
-async fn feel_lag(metrics: SupervisionMetrics, runtime: &'static str, stop: CancellationToken) {
+async fn feel_lag(metrics: SupervisionMetrics, runtime: &'static str, nap: Duration, stop: CancellationToken) {
     let shown: SecondsGauge = metrics.runtime_lag_seconds.get_or_create_owned(&[("runtime", runtime)]);
     let mut before = Duration::ZERO;
     loop {
         let mut worst = Duration::ZERO;
-        for _ in 0..NAPS {
+        for _ in 0..LAG_WINDOW.as_millis() / nap.as_millis() {
             let asleep = Instant::now();
-            if stop.run_until_cancelled(tokio::time::sleep(NAP)).await.is_none() {
+            if stop.run_until_cancelled(tokio::time::sleep(nap)).await.is_none() {
                 return;
             }
-            worst = worst.max(asleep.elapsed().saturating_sub(NAP));
+            worst = worst.max(asleep.elapsed().saturating_sub(nap));
             shown.set(worst.max(before).as_secs_f64());
         }
         before = worst;

@@ -6,10 +6,15 @@ use crate::refused::SOON;
 use konsuld::peer::{Limits, Transport};
 use konsuld::tls::{AgentTls, Tls, TlsVersion};
 use rcgen::{KeyPair, PublicKeyData as _};
+use rustls::NamedGroup;
 use sha2::{Digest as _, Sha256};
-use std::io;
+use std::{io, thread};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::runtime::Builder;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
 async fn connect(server: &Server, host: &AgentTls, pin: [u8; 32]) -> io::Result<TlsStream<TcpStream>> {
@@ -30,11 +35,43 @@ async fn a_host_without_a_server_is_known_by_its_key_and_keeps_no_place_of_a_mem
     assert_eq!((accepted.name.as_str(), accepted.spki), ("web7", spki));
     assert_eq!(accepted.address, first.get_ref().0.local_addr().unwrap());
     let again = async { while connect(&server, &host, ca.pin()).await.is_err() {} };
-    tokio::time::timeout(SOON, again).await.expect("the first connection still keeps the only place");
+    timeout(SOON, again).await.expect("the first connection still keeps the only place");
     first.write_all(b"ask").await.unwrap();
     let mut heard = [0; 3];
     accepted.stream.read_exact(&mut heard).await.unwrap();
     assert_eq!(&heard, b"ask");
+}
+
+#[tokio::test]
+async fn members_connect_while_many_hosts_wait_for_their_handshakes() {
+    const PER_ADDRESS_MAX: usize = 128;
+    let ca = authority();
+    let one = Limits { connections_max: 1 };
+    let server = Server::limited("127.0.0.1:0", transport(&material(&ca, 1, "alpha")), Some(CLUSTER), one).await;
+    // Nothing drives this runtime yet, as if it were overloaded.
+    let busy = Builder::new_current_thread().build().unwrap();
+    *server.handler.agent_runtime.lock().unwrap() = busy.handle().clone();
+    let host = AgentTls::new(&KeyPair::generate().unwrap().serialize_pem(), "web7").unwrap();
+    let mut hosts = JoinSet::new();
+    for _ in 0..PER_ADDRESS_MAX {
+        let (host, address, pin) = (host.clone(), server.address, ca.pin());
+        hosts.spawn(async move { host.connect(address.ip(), TcpStream::connect(address).await?, pin).await });
+        timeout(SOON, server.handler.agent_handshakes.acquire()).await.expect("a host was refused").unwrap().forget();
+    }
+    assert!(connect(&server, &host, ca.pin()).await.is_err(), "one address has no more places");
+
+    let member = Tls::of(&material(&ca, 2, "beta"), TlsVersion::V1_3).unwrap();
+    member.connect(server.address.ip(), TcpStream::connect(server.address).await.unwrap()).await.unwrap();
+    assert!(hosts.try_join_next().is_none(), "a handshake was computed on the runtime of consensus");
+
+    let (end, ended) = oneshot::channel::<()>();
+    let driving = thread::spawn(move || busy.block_on(ended));
+    for connected in hosts.join_all().await {
+        let group = connected.unwrap().get_ref().1.negotiated_key_exchange_group().unwrap().name();
+        assert_eq!(group, NamedGroup::X25519, "other groups take several times as long");
+    }
+    end.send(()).unwrap();
+    driving.join().unwrap().unwrap();
 }
 
 #[tokio::test]

@@ -56,6 +56,9 @@ pub(crate) struct Handler {
     /// Requests that arrived and are never answered.
     pub(crate) held: Semaphore,
     agents: mpsc::UnboundedSender<AgentConnection>,
+    pub(crate) agent_runtime: Mutex<Handle>,
+    /// Handshakes of hosts without a server that were given to that runtime.
+    pub(crate) agent_handshakes: Semaphore,
 }
 
 impl PeerHandler for Handler {
@@ -131,6 +134,11 @@ impl PeerHandler for Handler {
         !self.shunned.lock().unwrap().contains(&from)
     }
 
+    fn agent_runtime(&self) -> Handle {
+        self.agent_handshakes.add_permits(1);
+        self.agent_runtime.lock().unwrap().clone()
+    }
+
     fn agent(&self, connection: AgentConnection) {
         self.agents.send(connection).unwrap();
     }
@@ -195,6 +203,8 @@ impl Server {
             snapshots: Mutex::default(),
             held: Semaphore::new(0),
             agents: accepted,
+            agent_runtime: Mutex::new(Handle::current()),
+            agent_handshakes: Semaphore::new(0),
         });
         let stop = CancellationToken::new();
         let serving = serve(listener, transport, Arc::clone(&handler), limits, PeerMetrics::default(), stop.clone());

@@ -32,7 +32,7 @@ pub use handshake::{ConnectError, HandshakeError, Known, LocalIdentity, PeerIden
 pub use mux::{CallError, LostReason, NotSentReason};
 pub use pool::Pool;
 pub use protocol::{FRAME_BYTES_MAX, Purpose, RefusedCode};
-pub use server::{Limits, serve};
+pub use server::{AGENT_HANDSHAKES_MAX, Limits, serve};
 pub use stream::{AgentConnection, Encryption, Transport};
 
 use crate::raft_types::{
@@ -43,6 +43,7 @@ use crate::storage::SnapshotFile;
 use bytes::Bytes;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use tokio::runtime::Handle;
 
 /// The facts that a leader reports about itself with its entries and heartbeats. A leader that is cut off still tries to reach the
 /// others. A follower that receives its messages must not treat it as one that can acknowledge writes.
@@ -106,6 +107,11 @@ pub trait PeerHandler: Send + Sync + 'static {
 
     /// Returns whether a node without a certificate at this address may ask to join. Called before any costly step.
     fn may_enrol(&self, from: IpAddr) -> bool;
+
+    /// Returns the runtime that serves hosts without a server, beginning with their handshake.
+    fn agent_runtime(&self) -> Handle {
+        Handle::current()
+    }
 
     /// Takes over the connection of a host without a server.
     fn agent(&self, connection: AgentConnection) {

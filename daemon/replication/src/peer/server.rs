@@ -44,6 +44,10 @@ const JOINERS_MAX: usize = 16;
 /// A member opens four or five connections at once, and a few members may share an address.
 const STRANGERS_MAX: usize = 32;
 const TOO_MANY_STRANGERS: &str = "too many connections from that address whose handshake is not done";
+/// Handshakes of hosts without a server, in all and from one address. They have places of their own, because thousands of hosts connect when a
+/// server stops, just when the members need new connections. All of these handshakes end well within the second that a host waits.
+pub const AGENT_HANDSHAKES_MAX: usize = 512;
+const AGENT_HANDSHAKES_PER_ADDRESS_MAX: usize = 128;
 /// How often the connected nodes are checked for removed ones.
 const LOOK: Duration = Duration::from_millis(500);
 /// Time limit for the request of a node without a certificate: its answer needs a log entry and a membership change.
@@ -127,6 +131,7 @@ pub async fn serve<H: PeerHandler>(
     let joiners = Arc::new(Semaphore::new(JOINERS_MAX));
     let quiet = Arc::new(Quiet::default());
     let strangers = Places::new(limits.connections_max, STRANGERS_MAX);
+    let agents = Places::new(AGENT_HANDSHAKES_MAX, AGENT_HANDSHAKES_PER_ADDRESS_MAX);
     let present = ServedConnections::default();
     let mut look = interval(LOOK);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -162,10 +167,11 @@ pub async fn serve<H: PeerHandler>(
                         metrics: metrics.clone(),
                         quiet: Arc::clone(&quiet),
                         joiners: Arc::clone(&joiners),
+                        agents: Arc::clone(&agents),
                         present: present.clone(),
                         stop: stop.clone(),
                     };
-                    connections.spawn(connection.run(stream, address, slot, stranger));
+                    connections.spawn(connection.run(stream, address, Taken { slot: Some(slot), handshake: stranger }));
                 }
                 Err(_) => warn!(peer = %address, limit = limits.connections_max, "peer connection refused: too many"),
             },
@@ -194,8 +200,17 @@ struct Connection<H> {
     metrics: PeerMetrics,
     quiet: Arc<Quiet>,
     joiners: Arc<Semaphore>,
+    agents: Arc<Places<IpAddr>>,
     present: ServedConnections,
     stop: CancellationToken,
+}
+
+/// The places that a connection takes.
+struct Taken {
+    /// Among all connections; `None`: it is of a host without a server, and the handler limits those.
+    slot: Option<OwnedSemaphorePermit>,
+    /// Among the unfinished handshakes.
+    handshake: Place<IpAddr>,
 }
 
 /// An accepted client: a peer and its purpose, a node that wants to join, or a host without a server.
@@ -206,12 +221,13 @@ enum Admitted {
 }
 
 impl<H: PeerHandler> Connection<H> {
-    async fn run(self, stream: TcpStream, address: SocketAddr, _slot: OwnedSemaphorePermit, stranger: Place<IpAddr>) {
+    async fn run(self, stream: TcpStream, address: SocketAddr, mut taken: Taken) {
         let admitted = tokio::select! {
             () = self.stop.cancelled() => return,
-            admitted = timeout(HANDSHAKE_TIMEOUT, self.admit(stream)) => admitted,
+            admitted = timeout(HANDSHAKE_TIMEOUT, self.admit(stream, &mut taken)) => admitted,
         };
-        drop(stranger);
+        let Taken { slot: _slot, handshake } = taken;
+        drop(handshake);
         let (wire, purpose, peer) = match admitted.unwrap_or(Err(ConnectionError::HandshakeTimedOut)) {
             Ok(Admitted::Peer(wire, purpose, peer)) => (wire, purpose, peer),
             Ok(Admitted::Joiner(wire, exporter, _place)) => {
@@ -221,7 +237,6 @@ impl<H: PeerHandler> Connection<H> {
                 }
                 return;
             }
-            // The handler limits these connections, so they do not keep a place of a member.
             Ok(Admitted::Agent(connection)) => return self.handler.agent(*connection),
             Err(failed) => return self.refused(address, &failed),
         };
@@ -254,7 +269,7 @@ impl<H: PeerHandler> Connection<H> {
         }
     }
 
-    async fn admit(&self, stream: TcpStream) -> Result<Admitted, ConnectionError> {
+    async fn admit(&self, stream: TcpStream, taken: &mut Taken) -> Result<Admitted, ConnectionError> {
         set_options(&stream, SILENCE_MAX_SERVER).map_err(ConnectionError::Options)?;
         let from = stream.peer_addr().map_err(ConnectionError::Options)?.ip();
         let mut place = None;
@@ -265,7 +280,13 @@ impl<H: PeerHandler> Connection<H> {
             place = Arc::clone(&self.joiners).try_acquire_owned().ok();
             if place.is_some() { Ok(()) } else { Err("too many simultaneous requests to join") }
         };
-        let incoming = self.transport.accept(stream, takes_joiner).await.map_err(ConnectionError::Tls)?;
+        let takes_agent = || {
+            let handshake =
+                self.agents.enter(from).ok_or("too many simultaneous handshakes of hosts without a server")?;
+            *taken = Taken { slot: None, handshake };
+            Ok(self.handler.agent_runtime())
+        };
+        let incoming = self.transport.accept(stream, takes_joiner, takes_agent).await.map_err(ConnectionError::Tls)?;
         let mut wire = match incoming {
             Incoming::Peer(wire) => wire,
             Incoming::Joiner { wire, exporter } => {

@@ -12,6 +12,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
+use tokio::runtime::Handle;
 use tokio_rustls::TlsStream;
 
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
@@ -88,11 +89,12 @@ impl Transport {
         }
     }
 
-    /// Accepts a connection on the server's side. `takes_joiner` decides whether a client without a certificate is accepted.
+    /// Accepts a connection on the server's side. The functions decide about clients that are no members, as in [`Tls::accept`].
     pub(super) async fn accept(
         &self,
         stream: TcpStream,
         takes_joiner: impl FnOnce() -> Result<(), &'static str>,
+        takes_agent: impl FnOnce() -> Result<Handle, &'static str>,
     ) -> io::Result<Incoming> {
         let address = stream.peer_addr()?;
         let tls = match self {
@@ -100,7 +102,7 @@ impl Transport {
             Transport::Permissive(tls) if begins_with_tls(&stream).await? => tls,
             Transport::Permissive(_) | Transport::Plain => return Ok(Incoming::Peer(Wire::plain(stream, address))),
         };
-        Ok(match tls.accept(stream, takes_joiner).await? {
+        Ok(match tls.accept(stream, takes_joiner, takes_agent).await? {
             Accepted::Peer { stream, certified } => {
                 let encryption = Encryption::of(stream.get_ref().1);
                 let stream = Stream::Tls(Box::new(TlsStream::Server(stream)));

@@ -29,6 +29,7 @@ use arc_swap::ArcSwap;
 use rcgen::{CertificateParams, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::client::{Resumption, WantsClientCert};
 use rustls::crypto::CryptoProvider;
+use rustls::crypto::ring::{self, kx_group};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{Acceptor, ClientHello, NoServerSessionStorage, WebPkiClientVerifier};
@@ -37,7 +38,9 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use tokio::net::TcpStream;
+use tokio::runtime::Handle;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
+use tokio_util::task::AbortOnDropHandle;
 use verify::{Trust, Verifier, store_of};
 
 /// Returns the cryptography of all connections.
@@ -46,7 +49,9 @@ use verify::{Trust, Verifier, store_of};
     reason = "the other provider has post-quantum algorithms, but takes minutes to compile and needs CMake on some hosts"
 )]
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    // The library prefers P-384, with which a handshake takes several times as long. Thousands of hosts may connect at the same time.
+    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    Arc::new(CryptoProvider { kx_groups, ..ring::default_provider() })
 }
 
 /// The protocol of those who have no certificate yet.
@@ -247,12 +252,14 @@ impl Tls {
         self.loaded.load().member.as_ref().map(|ends| ends.material.clone())
     }
 
-    /// The server's side of a handshake. `takes_joiner` is asked before anything is computed for somebody without a
-    /// certificate: strangers must not be able to keep this node busy.
+    /// The server's side of a handshake. Before anything is computed for a client that is no member, `takes_joiner` or `takes_agent` is
+    /// asked: strangers must not be able to keep this node busy. `takes_agent` returns the runtime for that handshake, because thousands of
+    /// them at once would delay consensus.
     pub async fn accept(
         &self,
         stream: TcpStream,
         takes_joiner: impl FnOnce() -> Result<(), &'static str>,
+        takes_agent: impl FnOnce() -> Result<Handle, &'static str>,
     ) -> io::Result<Accepted> {
         let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let loaded = self.loaded.load_full();
@@ -266,7 +273,10 @@ impl Tls {
             return Err(io::Error::other("this node has no certificate yet, so it only accepts answers about joining"));
         };
         if offers_only(&start.client_hello(), AGENT_ALPN) {
-            let stream = start.into_stream(Arc::clone(&ends.agents)).await?;
+            let (runtime, config) = (takes_agent().map_err(io::Error::other)?, Arc::clone(&ends.agents));
+            // `into_stream` computes the key exchange before it returns its future.
+            let stream =
+                AbortOnDropHandle::new(runtime.spawn(async move { start.into_stream(config).await })).await??;
             let (name, spki) = agents::identity(stream.get_ref().1)?;
             return Ok(Accepted::Agent { stream, name, spki });
         }
