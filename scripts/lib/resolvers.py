@@ -1,5 +1,6 @@
 """DNS clients on thousands of hosts, in one thread."""
 import contextlib
+import itertools
 import select
 import socket
 import struct
@@ -17,7 +18,9 @@ REPLY_S = 5
 class Resolvers(contextlib.AbstractContextManager["Resolvers"]):
     """One socket for each host. Counts the queries, and the replies that have an address."""
 
-    def __init__(self, hosts: list[Host]) -> None:
+    def __init__(self, hosts: list[Host], busy: int) -> None:
+        """`busy`: the number of hosts that get the full rate of queries. The others get one query per second."""
+        self.busy = busy
         self.sockets: dict[int, socket.socket] = {}
         self.readable = select.epoll()
         self.sent = self.correct = self.received = 0
@@ -31,10 +34,6 @@ class Resolvers(contextlib.AbstractContextManager["Resolvers"]):
         self.readable.close()
         for client in self.sockets.values():
             client.close()
-
-    def forget(self) -> None:
-        """Begins to count again."""
-        self.sent = self.correct = self.received = 0
 
     def receive(self, timeout_s: float) -> None:
         """Counts the replies that arrive first within this time."""
@@ -52,28 +51,31 @@ class Resolvers(contextlib.AbstractContextManager["Resolvers"]):
         queries = b"".join(query(services[n % len(services)]) for n in range(per_second))
         divided = [(socket.IPPROTO_UDP, UDP_SEGMENT, struct.pack("H", len(queries) // per_second))]
         due = time.monotonic()
-        while continues():
-            for client in self.sockets.values():
+        for service in itertools.takewhile(lambda _: continues(), itertools.cycle(services)):
+            for n, client in enumerate(self.sockets.values()):
                 due += 1 / len(self.sockets)
                 self.receive(0)
                 while (left := due - time.monotonic()) > 0:
                     self.receive(left)
-                client.sendmsg([queries], divided)
-                self.sent += per_second
+                # The busy hosts are distributed over the second.
+                if n * self.busy % len(self.sockets) < self.busy:
+                    client.sendmsg([queries], divided)
+                    self.sent += per_second
+                else:
+                    client.send(query(service))
+                    self.sent += 1
         end = time.monotonic() + REPLY_S
         while self.received < self.sent and (left := end - time.monotonic()) > 0:
             self.receive(left)
 
-    def wait_for(self, service: str, instances: int) -> None:
-        """Asks one host after the other, until each has returned this many addresses."""
-        asked, end = query(service), time.monotonic() + LIMIT_S
+    def wait_for(self, services: list[str], instances: int) -> None:
+        """Asks one host after the other, until each has returned this many addresses for each service."""
+        end = time.monotonic() + LIMIT_S
         for client in self.sockets.values():
             client.settimeout(REPLY_S)
-            while True:
-                client.send(asked)
-                if addresses_in(client.recv(512)) == instances:
-                    break
-                if time.monotonic() > end:
-                    raise Failed(f"{client.getpeername()[0]} does not return {instances} addresses of {service}")
-                time.sleep(0.01)
+            for service in services:
+                while client.send(query(service)) and addresses_in(client.recv(512)) != instances:
+                    if time.monotonic() > end:
+                        raise Failed(f"{client.getpeername()[0]} does not return {instances} addresses of {service}")
+                    time.sleep(0.01)
             client.setblocking(False)

@@ -101,7 +101,11 @@ class System(Generic[H]):
 
     def stop(self) -> None:
         """Kills all processes."""
-        for host in (*self.agents, *self.servers):
+        hosts = (*self.agents, *self.servers)
+        # All get the signal first, because on an overloaded machine each takes long to end.
+        for process in (host.process for host in hosts if host.process is not None):
+            process.kill()
+        for host in hosts:
             host.kill()
 
 
