@@ -19,7 +19,7 @@ impl SupervisionMetrics {
     pub(super) fn new(registry: &mut Registry) -> SupervisionMetrics {
         SupervisionMetrics {
             waiting_seconds: metric(registry, "thread_waiting_seconds", "How long a thread with work has made no progress; a rise means a slow disk, or a stall"),
-            runtime_lag_seconds: metric(registry, "runtime_lag_seconds", "Longest delay of a task in the last ten to twenty seconds; above one heartbeat on raft, the host has too little processor time, and elections may follow"),
+            runtime_lag_seconds: metric(registry, "runtime_lag_seconds", "Longest delay of a task in the last ten to twenty seconds, sampled every 0.25 s (on agents: 2 s); above one heartbeat on raft, the host has too little processor time, and elections may follow"),
             reload: ReloadMetrics::new(registry),
         }
     }

@@ -181,3 +181,27 @@ pub(super) fn is_damage(error: &heed::Error) -> bool {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use heed::CommitOrAbort;
+    use heed::types::Bytes;
+
+    #[test]
+    fn a_large_transaction_writes_pages_before_its_commit() {
+        const IN_MEMORY_MAX: u64 = 1 << 14;
+        let dir = tempfile::tempdir().unwrap();
+        let env = open(dir.path(), &EnvOptions { map_bytes_max: 1 << 31, readers_max: 4, durable: false }).unwrap();
+        let pages_in_file = || fs::metadata(dir.path().join("data.mdb")).unwrap().len() / page_bytes(&env);
+        // Each value takes a page of its own.
+        let value = vec![7; usize::try_from(page_bytes(&env)).unwrap() * 3 / 4];
+        let made = env.create_databases_and_commit(env.write_txn().unwrap(), |opener, txn| {
+            let table = opener.create_database::<Bytes, Bytes>(txn, Some("large"))?;
+            (0..IN_MEMORY_MAX + 1_000).try_for_each(|key| table.put(txn, &key.to_be_bytes(), &value))?;
+            assert!(pages_in_file() >= 1_000, "all pages are still in memory");
+            Ok::<_, heed::Error>(CommitOrAbort::<_, ()>::Commit(()))
+        });
+        assert!(made.is_ok());
+    }
+}

@@ -6,7 +6,7 @@
 use super::env;
 use crate::memory_limit;
 use crate::telemetry::chain;
-use konsul_state::Store;
+use konsul_state::{Store, View};
 use std::error::Error;
 use std::fs;
 use std::ops::Range;
@@ -31,18 +31,19 @@ impl ReadAhead {
     }
 
     fn adapt_to(&self, store: &Store, memory_bytes: u64) -> Result<(), Box<dyn Error>> {
-        let state_bytes = env::file_bytes(store.env());
+        let view = store.view()?;
+        let state_bytes = env::file_use(store.env(), view.pages_in_use()?).used_bytes;
         let is_large = state_bytes > memory_bytes / MEMORY_PER_STATE;
         if self.is_off.load(Ordering::Relaxed) == is_large {
             return Ok(());
         }
-        env::set_read_ahead(map_of(store)?, !is_large)?;
+        env::set_read_ahead(map_of(&view)?, !is_large)?;
         self.is_off.store(is_large, Ordering::Relaxed);
         if is_large {
             tracing::warn!(
                 state_bytes,
                 memory_bytes,
-                "the state takes over half of the memory; reads may wait for the disk"
+                "the state takes over half of the memory, so requests may wait for the disk; add memory or delete keys"
             );
         } else {
             tracing::info!(state_bytes, memory_bytes, "the state fits into the memory again");
@@ -52,8 +53,7 @@ impl ReadAhead {
 }
 
 /// Returns the addresses at which the file is mapped. LMDB does not tell them, but its values point into the map.
-fn map_of(store: &Store) -> Result<Range<usize>, Box<dyn Error>> {
-    let view = store.view()?;
+fn map_of(view: &View) -> Result<Range<usize>, Box<dyn Error>> {
     let (log_id, _) = view.position()?.ok_or("the state is empty")?;
     let maps = fs::read("/proc/self/maps")?;
     let found =
@@ -86,7 +86,8 @@ mod tests {
             let (_, of_state) = maps.split_once(dir.path().join("data.mdb").to_str().unwrap()).unwrap();
             of_state.lines().find(|line| line.starts_with("VmFlags:")).unwrap().contains(" rr")
         };
-        let (read_ahead, enough) = (ReadAhead::default(), 2 * env::file_bytes(store.env()));
+        let enough = 2 * store.view().unwrap().pages_in_use().unwrap() * env::page_bytes(store.env());
+        let read_ahead = ReadAhead::default();
         for (memory_bytes, expected) in [(enough, false), (enough - 1, true), (1, true), (enough, false)] {
             read_ahead.adapt_to(&store, memory_bytes).unwrap();
             assert_eq!(is_random(), expected, "{memory_bytes}");
