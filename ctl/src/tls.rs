@@ -62,9 +62,7 @@ pub(crate) fn of_other_servers() -> Result<Arc<ClientConfig>, String> {
     reason = "the other provider has post-quantum algorithms, but takes minutes to compile and needs CMake on some hosts"
 )]
 fn provider() -> Arc<CryptoProvider> {
-    // The library prefers P-384, with which a handshake takes several times as long.
-    let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1, ring::kx_group::SECP384R1];
-    Arc::new(CryptoProvider { kx_groups, ..ring::default_provider() })
+    Arc::new(ring::default_provider())
 }
 
 fn config() -> Result<ClientConfig, String> {

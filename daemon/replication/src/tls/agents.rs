@@ -8,7 +8,8 @@ use super::verify::JoinTrust;
 use super::{TlsError, by_trust, dial};
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::ring::kx_group;
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CommonState, DigitallySignedStruct, DistinguishedName, SignatureScheme};
@@ -20,6 +21,12 @@ use tokio_rustls::client::TlsStream;
 
 /// ALPN name of the protocol between a host without a server and a member, which is HTTP/1.1.
 pub const AGENT_ALPN: &[u8] = b"konsul-agent/1";
+
+/// Returns the cryptography of these connections. With P-384, which the library chooses whenever both sides have it, a handshake takes
+/// several times as long, and thousands of hosts may connect at the same time.
+pub(super) fn provider() -> Arc<CryptoProvider> {
+    Arc::new(CryptoProvider { kx_groups: vec![kx_group::X25519], ..Arc::unwrap_or_clone(super::provider()) })
+}
 
 /// The client's end of TLS on a host without a server. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -48,8 +55,8 @@ impl AgentTls {
     /// `SubjectPublicKeyInfo`).
     pub async fn connect(&self, address: IpAddr, stream: TcpStream, pin: [u8; 32]) -> io::Result<TlsStream<TcpStream>> {
         let OwnCertificate { certificate, key } = &*self.0;
-        let client =
-            by_trust(&JoinTrust::Pinned(pin))?.with_client_auth_cert(vec![certificate.clone()], key.clone_key());
+        let client = by_trust(&JoinTrust::Pinned(pin), provider())?
+            .with_client_auth_cert(vec![certificate.clone()], key.clone_key());
         dial(client.map_err(io::Error::other)?, AGENT_ALPN, address, stream).await
     }
 }

@@ -29,7 +29,6 @@ use arc_swap::ArcSwap;
 use rcgen::{CertificateParams, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::client::{Resumption, WantsClientCert};
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::{self, kx_group};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{Acceptor, ClientHello, NoServerSessionStorage, WebPkiClientVerifier};
@@ -49,9 +48,7 @@ use verify::{Trust, Verifier, store_of};
     reason = "the other provider has post-quantum algorithms, but takes minutes to compile and needs CMake on some hosts"
 )]
 pub fn provider() -> Arc<CryptoProvider> {
-    // The library prefers P-384, with which a handshake takes several times as long. Thousands of hosts may connect at the same time.
-    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
-    Arc::new(CryptoProvider { kx_groups, ..ring::default_provider() })
+    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 /// The protocol of those who have no certificate yet.
@@ -304,7 +301,7 @@ impl Tls {
 
 /// The client's side of a handshake with a node one wants to join; needs no certificate.
 pub async fn connect_to_join(address: IpAddr, stream: TcpStream, trust: &JoinTrust) -> io::Result<JoinStream> {
-    let stream = dial(by_trust(trust)?.with_no_client_auth(), JOIN_ALPN, address, stream).await?;
+    let stream = dial(by_trust(trust, provider())?.with_no_client_auth(), JOIN_ALPN, address, stream).await?;
     let connection = stream.get_ref().1;
     let exporter = exporter(|out| connection.export_keying_material(out, JOIN_EXPORTER, None))?;
     let certified = peer_of(connection);
@@ -312,8 +309,10 @@ pub async fn connect_to_join(address: IpAddr, stream: TcpStream, trust: &JoinTru
 }
 
 /// Begins the configuration of a client that is no member. It uses TLS 1.3 only.
-fn by_trust(trust: &JoinTrust) -> io::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
-    let provider = provider();
+fn by_trust(
+    trust: &JoinTrust,
+    provider: Arc<CryptoProvider>,
+) -> io::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
     let algorithms = provider.signature_verification_algorithms;
     let verifier = Verifier { trust: Trust::Join(trust.clone()), algorithms };
     let builder = ClientConfig::builder_with_provider(provider)
@@ -384,7 +383,8 @@ fn load(material: &Material, source: Source) -> Result<Loaded, TlsError> {
     let to_others = Shown { chain, key: &material.key, config: &config, provider: &provider };
     let join = to_others.server(TlsVersion::V1_3, WebPkiClientVerifier::no_client_auth(), Some(JOIN_ALPN))?;
     let any_key = Arc::new(AnyKey(provider.signature_verification_algorithms));
-    let agents = to_others.server(TlsVersion::V1_3, any_key, Some(AGENT_ALPN))?;
+    let to_agents = Shown { chain: to_others.chain.clone(), provider: &agents::provider(), ..to_others };
+    let agents = to_agents.server(TlsVersion::V1_3, any_key, Some(AGENT_ALPN))?;
     let to_members = Shown { chain: material.chain.clone(), ..to_others };
     let members = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build();
     let members = members.map_err(|source| TlsError::ClientVerifier { path: config.ca_file.clone(), source })?;
