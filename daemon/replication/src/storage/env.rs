@@ -124,7 +124,7 @@ pub(super) fn trim(path: &Path, env: &Env<WithoutTls>) -> io::Result<()> {
     if file.metadata()?.len() > file_bytes(env) { file.set_len(file_bytes(env)) } else { Ok(()) }
 }
 
-/// Tells the kernel whether it reads ahead in the map at these addresses.
+/// Switches read-ahead on or off for the map at these addresses.
 #[expect(unsafe_code, reason = "LMDB gives such advice only when it opens a file")]
 pub(super) fn set_read_ahead(map: Range<usize>, is_on: bool) -> io::Result<()> {
     let advice = if is_on { Advice::Normal } else { Advice::Random };

@@ -52,7 +52,7 @@ impl ReadAhead {
     }
 }
 
-/// Returns the addresses at which the file is mapped. LMDB does not tell them, but its values point into the map.
+/// Returns the addresses at which the file is mapped. LMDB does not expose them, but its values point into the map.
 fn map_of(view: &View) -> Result<Range<usize>, Box<dyn Error>> {
     let (log_id, _) = view.position()?.ok_or("the state is empty")?;
     let maps = fs::read("/proc/self/maps")?;

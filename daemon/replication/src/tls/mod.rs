@@ -249,7 +249,7 @@ impl Tls {
         self.loaded.load().member.as_ref().map(|ends| ends.material.clone())
     }
 
-    /// The server's side of a handshake. Before anything is computed for a client that is no member, `takes_joiner` or `takes_agent` is
+    /// The server's side of a handshake. Before anything is computed for a joining node or an agent, `takes_joiner` or `takes_agent` is
     /// asked: strangers must not be able to keep this node busy. `takes_agent` returns the runtime for that handshake, because thousands of
     /// them at once would delay consensus.
     pub async fn accept(
