@@ -282,8 +282,19 @@ impl Forwarder {
                 Some(Err(FollowError::Refused(_))) => sleep(REFUSED).await,
                 ended => {
                     tracing::debug!(?ended, "no server keeps the DNS answers of this host up to date; trying again");
-                    sleep(Duration::from_secs_f64(rand::random_range(PAUSE_S))).await;
+                    self.pause().await;
                 }
+            }
+        }
+    }
+
+    /// Waits before the questions are sent again, at least until this host reaches a server. Its heartbeats look for one, and further attempts
+    /// would compete with those of all other hosts.
+    async fn pause(&self) {
+        loop {
+            sleep(Duration::from_secs_f64(rand::random_range(PAUSE_S))).await;
+            if self.upstream.unconnected().is_none() {
+                return;
             }
         }
     }

@@ -391,7 +391,7 @@ impl RunningAgent {
         self.stop.cancel();
         // Closed first, because requests in progress are sent again on new connections. Those are not kept any more then.
         self.tasks.close();
-        self.upstream.give_up_server();
+        self.upstream.disconnect();
         self.tasks.wait().await;
         rejoin::token(&self.config.storage.data_dir).is_ok_and(|token| token.is_some())
     }

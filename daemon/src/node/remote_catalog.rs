@@ -77,6 +77,7 @@ enum PollError {
     Removed,
     #[error("this host is a copy of another one")]
     IsCopy,
+    /// Also if this host has chosen another server meanwhile.
     #[error("the server does not answer")]
     Silent,
     #[error("create the request")]
@@ -148,9 +149,7 @@ impl RemoteCatalog {
                 Err(PollError::IsCopy) => return true,
                 Err(error) => error,
             };
-            if let PollError::Silent = error {
-                self.upstream.give_up_server();
-            } else {
+            if let PollError::Rows(_) = error {
                 self.upstream.leave_server();
             }
             let is_outage = self.upstream.silence().is_none_or(|silence| silence >= OUTAGE_MIN);

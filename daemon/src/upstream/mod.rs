@@ -26,11 +26,12 @@ pub use last_answers::LastAnswers;
 use rustix::net::sockopt;
 use rustix::time::{ClockId, clock_gettime};
 use servers::Servers;
+use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::net::TcpStream;
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::{Notify, OnceCell, Semaphore};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -41,6 +42,9 @@ pub type Body = Either<Full<Bytes>, Incoming>;
 
 /// Time limit for a connection to one server, including the TLS handshake.
 const CONNECT_MAX: Duration = Duration::from_secs(1);
+/// The same for heartbeats after all servers have failed. If handshakes are slow because many hosts connect, each one that is abandoned and
+/// repeated makes them slower.
+const RECONNECT_MAX: Duration = Duration::from_secs(4);
 /// A connection is lost if the server acknowledges no data for this time.
 const SILENCE_MS_MAX: u32 = 4_000;
 /// The server has to confirm an idle connection after this time, and then once per second.
@@ -101,8 +105,8 @@ struct Pool {
     pin: [u8; 32],
     /// Connections to the server in use, each with the time of its last use, the newest one last. Some of them still receive a response.
     kept: Vec<(Connection, Duration)>,
-    /// Cancelled when the server in use is given up, which ends its connections.
-    given_up: CancellationToken,
+    /// For each server: cancelled when it is given up, which ends its connections.
+    given_up: HashMap<String, CancellationToken>,
     watches: Watches,
     /// When a server last answered, in the time of [`since_boot`].
     confirmed: Option<Duration>,
@@ -110,7 +114,7 @@ struct Pool {
     revoked: Index,
     /// Identifies the rights of clients without a token; `None`: the server does not report them.
     dns_rights: Option<u64>,
-    /// Whether the last attempt to connect failed at every server.
+    /// Whether the last attempt to connect failed at every server, and none has answered since.
     is_unconnected: bool,
 }
 
@@ -125,6 +129,7 @@ impl Pool {
     /// Records that a server answers, and closes the idle connections.
     fn confirm(&mut self, now: Duration) {
         self.confirmed = Some(now);
+        self.is_unconnected = false;
         self.kept.retain(|(_, used)| now.saturating_sub(*used) < IDLE_MAX);
     }
 
@@ -132,6 +137,14 @@ impl Pool {
         if self.servers.leave(server) {
             self.kept.clear();
             self.watches.move_on();
+        }
+    }
+
+    /// Leaves a server that does not answer any more, and closes its connections, so that their requests can be sent to another one.
+    fn give_up(&mut self, server: &str) {
+        self.leave(server);
+        if let Some(connections) = self.given_up.remove(server) {
+            connections.cancel();
         }
     }
 }
@@ -143,7 +156,7 @@ impl Upstream {
             servers: Servers::new(servers, &mut rand::rng()),
             pin,
             kept: Vec::new(),
-            given_up: CancellationToken::new(),
+            given_up: HashMap::new(),
             watches: Watches::default(),
             confirmed: None,
             revoked: Index::ZERO,
@@ -190,11 +203,10 @@ impl Upstream {
         self.pool().leave(server);
     }
 
-    /// Does the same if the server does not answer any more. Its connections are closed, so that their requests can be sent to another one.
-    pub fn give_up_server(&self) {
+    /// Closes the connections to all servers.
+    pub fn disconnect(&self) {
         self.leave_server();
-        let given_up = std::mem::take(&mut self.pool().given_up);
-        given_up.cancel();
+        self.pool().given_up.drain().for_each(|(_, connections)| connections.cancel());
     }
 
     /// Replaces the list of servers and the key of their authority. Returns whether anything has changed.
@@ -275,25 +287,41 @@ impl Upstream {
         whole(self.send(request).await?).await
     }
 
-    /// Sends a request that is answered when something has changed, however long that takes. Returns `None` if the server is silent. Does not
-    /// wait for other requests.
+    /// Sends a request that is answered when something has changed, however long that takes. Does not wait for other requests.
+    ///
+    /// Returns `None` if the server is silent, or if this host uses another one by now, whose silence it would not notice otherwise. Leaves a
+    /// server that is silent or fails.
     pub async fn ask_for_change(&self, mut request: Request<Body>) -> Option<Result<Response<Bytes>, UpstreamError>> {
         let (server, mut connection) = match self.connection(Purpose::Heartbeats).await {
             Ok(found) => found,
             Err(error) => return Some(Err(error)),
         };
-        let silent = connection.line.clone().until_silent(&mut request, || self.confirm());
+        let moved = Notify::new();
+        let silent = connection.line.clone().until_silent(&mut request, || {
+            self.confirm();
+            // Not before a confirmation: if the former server hangs, its connections have to be closed.
+            if self.pool().servers.current() != Some(&server) {
+                moved.notify_one();
+            }
+        });
         let answered = async {
             let response = connection.requests.send_request(request).await.map_err(|_lost| UpstreamError::Lost)?;
             self.keep(&server, connection, &response);
             whole(response).await
         };
-        tokio::select! {
+        let answer = tokio::select! {
             biased;
             // After a pause of this host, the answer may be old.
             () = silent => None,
             answer = answered => Some(answer),
+            () = moved.notified() => return None,
+        };
+        match &answer {
+            Some(Ok(response)) if response.status().is_success() => {}
+            Some(Ok(_) | Err(_)) => self.pass_over(&server),
+            None => self.pool().give_up(&server),
         }
+        answer
     }
 
     /// Returns a handle for requests that wait for a change.
@@ -392,15 +420,17 @@ impl Upstream {
             };
             let mut why = "no server is known".to_owned();
             let servers = self.pool().servers.all();
+            let is_patient = purpose == Purpose::Heartbeats && self.pool().is_unconnected;
+            let limit = if is_patient { RECONNECT_MAX } else { CONNECT_MAX };
             for server in servers {
-                let connected = timeout(CONNECT_MAX, self.connect(&server, purpose)).await;
+                let connected = timeout(limit, self.connect(&server, purpose)).await;
                 why = match connected {
                     Ok(Ok(connection)) => {
                         self.pool().is_unconnected = false;
                         return Ok((server, connection));
                     }
                     Ok(Err(error)) => format!("{server}: {}", chain(&error)),
-                    Err(_elapsed) => format!("{server}: no connection within {} s", CONNECT_MAX.as_secs()),
+                    Err(_elapsed) => format!("{server}: no connection within {} s", limit.as_secs()),
                 };
                 self.leave(&server);
             }
@@ -415,10 +445,11 @@ impl Upstream {
 
     async fn connect(&self, server: &str, purpose: Purpose) -> io::Result<Connection> {
         let (pin, given_up) = {
-            let pool = self.pool();
-            (pool.pin, pool.given_up.clone())
+            let mut pool = self.pool();
+            (pool.pin, pool.given_up.entry(server.to_owned()).or_default().clone())
         };
-        let stream = TcpStream::connect(server).await?;
+        // The kernel of the server accepts at once, however busy the server is.
+        let stream = timeout(CONNECT_MAX, TcpStream::connect(server)).await??;
         set_options(&stream)?;
         let address = stream.peer_addr()?.ip();
         let line = Line::new(self.shared.tls.connect(address, stream, pin).await?);
@@ -484,6 +515,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 
     const SERVER: &str = "10.0.0.1:8300";
+    const NEXT: &str = "10.0.0.2:8300";
 
     fn upstream(tasks: &TaskTracker) -> Upstream {
         let tls = AgentTls::new(&KeyPair::generate().unwrap().serialize_pem(), "web7").unwrap();
@@ -491,18 +523,19 @@ mod tests {
     }
 
     /// Completes a request on a new connection, and returns the end of the server.
-    async fn exchange(upstream: &Upstream) -> DuplexStream {
+    async fn exchange(upstream: &Upstream, purpose: Purpose) -> DuplexStream {
         let (near, mut far) = duplex(1_024);
         let line = Line::new(near);
         let (mut requests, connection) = http1::handshake::<_, Body>(TokioIo::new(line.clone())).await.unwrap();
         upstream.shared.tasks.spawn(connection);
         let sent = requests.send_request(request(Method::GET, "/", Bytes::new()).unwrap());
         let answered = async {
-            far.read_u8().await.unwrap();
+            assert_ne!(far.read(&mut [0; 1_024]).await.unwrap(), 0);
             far.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
         };
         let (response, ()) = tokio::join!(sent, answered);
-        upstream.keep(SERVER, Connection { requests, line, purpose: Purpose::Others }, &response.unwrap());
+        requests.ready().await.unwrap();
+        upstream.keep(SERVER, Connection { requests, line, purpose }, &response.unwrap());
         far
     }
 
@@ -511,14 +544,14 @@ mod tests {
         let tasks = TaskTracker::new();
         tasks.close();
         let upstream = upstream(&tasks);
-        let _server = exchange(&upstream).await;
+        let _server = exchange(&upstream, Purpose::Others).await;
         timeout(Duration::from_secs(10), tasks.wait()).await.expect("the connection is still open");
     }
 
     #[tokio::test]
     async fn a_connection_that_no_request_needs_is_closed() {
         let upstream = upstream(&TaskTracker::new());
-        let mut server = exchange(&upstream).await;
+        let mut server = exchange(&upstream, Purpose::Others).await;
         upstream.confirm();
         assert_eq!(upstream.pool().kept.len(), 1);
         upstream.pool().confirm(since_boot() + IDLE_MAX);
@@ -529,10 +562,7 @@ mod tests {
     #[tokio::test]
     async fn heartbeats_use_no_connection_of_other_requests() {
         let upstream = upstream(&TaskTracker::new());
-        let _server = exchange(&upstream).await;
-        while !upstream.pool().kept[0].0.requests.is_ready() {
-            tokio::task::yield_now().await;
-        }
+        let _server = exchange(&upstream, Purpose::Others).await;
         assert!(upstream.kept(Purpose::Heartbeats).is_none());
         assert!(upstream.kept(Purpose::Others).is_some());
     }
@@ -540,13 +570,52 @@ mod tests {
     #[tokio::test]
     async fn a_request_that_waits_for_a_change_ends_when_another_server_is_used() {
         let tls = AgentTls::new(&KeyPair::generate().unwrap().serialize_pem(), "web7").unwrap();
-        let servers = ["10.0.0.1:8300", "10.0.0.2:8300"].map(str::to_owned).to_vec();
+        let servers = [SERVER, NEXT].map(str::to_owned).to_vec();
         let upstream = Upstream::new(tls, [0; 32], servers, TaskTracker::new());
         let day = Duration::from_secs(86_400);
         assert_eq!(upstream.watch(day, async { 7 }).await, Some(7));
         let left = async { upstream.leave_server() };
         let (answered, ()) = tokio::join!(upstream.watch(day, std::future::pending::<u32>()), left);
         assert_eq!(answered, None);
+    }
+
+    #[tokio::test]
+    async fn a_server_that_fails_after_this_host_has_left_it_does_not_affect_the_next_one() {
+        let upstream = upstream(&TaskTracker::new());
+        let mut heartbeats = exchange(&upstream, Purpose::Heartbeats).await;
+        upstream.add_servers(vec![NEXT.to_owned()]);
+        let fails = async move {
+            heartbeats.read_u8().await.unwrap();
+        };
+        let asked = upstream.ask_for_change(request(Method::GET, "/", Bytes::new()).unwrap());
+        let (answer, (), ()) = tokio::join!(biased; asked, async { upstream.pass_over(SERVER) }, fails);
+        assert!(matches!(answer, Some(Err(UpstreamError::Lost))), "{answer:?}");
+        assert_eq!(upstream.server().as_deref(), Some(NEXT));
+        let mut pool = upstream.pool();
+        let connections = [SERVER, NEXT].map(|server| pool.given_up.entry(server.to_owned()).or_default().clone());
+        pool.give_up(SERVER);
+        assert_eq!(connections.map(|connections| connections.is_cancelled()), [true, false]);
+        assert_eq!(pool.servers.current(), Some(NEXT));
+    }
+
+    #[tokio::test]
+    async fn heartbeats_follow_this_host_to_the_next_server() {
+        let upstream = upstream(&TaskTracker::new());
+        let mut heartbeats = exchange(&upstream, Purpose::Heartbeats).await;
+        upstream.add_servers(vec![NEXT.to_owned()]);
+        let confirms = async {
+            // The request, and the first heartbeat.
+            for _ in 0..2 {
+                assert_ne!(heartbeats.read(&mut [0; 1_024]).await.unwrap(), 0);
+            }
+            heartbeats.write_all(b"HTTP/1.1 102 Processing\r\n\r\n").await.unwrap();
+            upstream.pass_over(SERVER);
+        };
+        let connections = upstream.pool().given_up.entry(SERVER.to_owned()).or_default().clone();
+        let asked = upstream.ask_for_change(request(Method::GET, "/", Bytes::new()).unwrap());
+        let (answer, ()) = tokio::join!(asked, confirms);
+        assert!(answer.is_none(), "{answer:?}");
+        assert!(!connections.is_cancelled(), "the request only ended when the former server was silent");
     }
 
     #[test]
