@@ -6,6 +6,7 @@
 
 mod client;
 mod codec;
+mod deferred_accept;
 mod disk_state;
 mod disks;
 mod enrol;

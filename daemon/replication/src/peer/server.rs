@@ -5,6 +5,7 @@
 
 use super::PeerHandler;
 use super::codec;
+use super::deferred_accept::defer_accept;
 use super::enrol::REQUEST_FRAME_BYTES_MAX;
 use super::frame::{self, Frame, FrameError};
 use super::handshake::{HandshakeError, Known, PeerIdentity, SILENCE_MAX_SERVER, admit};
@@ -43,6 +44,9 @@ const JOINERS_MAX: usize = 16;
 /// Connections from one address whose handshake is not complete, so that a host that connects and sends nothing cannot keep the members out.
 /// A member opens four or five connections at once, and a few members may share an address.
 const STRANGERS_MAX: usize = 32;
+/// A new connection takes none of these places while it is silent for this time. Hosts that share an address often share their processors,
+/// too, and then many of them connect long before they send.
+const SILENT_S: usize = 1;
 const TOO_MANY_STRANGERS: &str = "too many connections from that address whose handshake is not done";
 /// Handshakes of hosts without a server, in all and from one address. They have places of their own, because thousands of hosts connect when a
 /// server stops, just when the members need new connections. All of these handshakes end well within the second that a host waits.
@@ -127,6 +131,9 @@ pub async fn serve<H: PeerHandler>(
     metrics: PeerMetrics,
     stop: CancellationToken,
 ) {
+    if let Err(error) = defer_accept(&listener, SILENT_S) {
+        warn!(%error, "silent connections count as unfinished handshakes at once");
+    }
     let slots = Arc::new(Semaphore::new(limits.connections_max));
     let joiners = Arc::new(Semaphore::new(JOINERS_MAX));
     let quiet = Arc::new(Quiet::default());
