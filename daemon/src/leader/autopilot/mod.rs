@@ -105,15 +105,17 @@ impl Duty {
         }
         // Notes may contain counters that change in each round. They are compared without them, and logged only if something else
         // has changed.
-        let kinds = |plan: &Plan| {
-            plan.notes.iter().map(|note| note.split(" is ").next().map(str::to_owned)).collect::<Vec<_>>()
-        };
-        if kinds(plan) != kinds(&self.last) {
+        if !plan.notes.iter().flat_map(|note| words(note)).eq(self.last.notes.iter().flat_map(|note| words(note))) {
             for note in &plan.notes {
                 tracing::info!(%note, "autopilot waits");
             }
         }
     }
+}
+
+/// Returns the words of a note without its counters.
+fn words(note: &str) -> impl Iterator<Item = &str> {
+    note.split(' ').filter(|word| word.parse::<u64>().is_err())
 }
 
 /// The limits within which a member is healthy.
@@ -127,5 +129,17 @@ impl Limits {
     fn of(policy: &AutopilotConfig, deps: &LeaderDeps) -> Limits {
         let contact_max = deps.consensus.membership().contact_max(policy.last_contact_threshold);
         Limits { contact_max, trailing_max: policy.max_trailing_logs }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notes_that_differ_only_in_their_counters_are_equal() {
+        let note = "n4 (node 44) has been stable for 5800 of 10000 ms";
+        assert!(words(note).eq(words("n4 (node 44) has been stable for 5900 of 10000 ms")));
+        assert!(words(note).ne(words("n4 (node 45) has been stable for 5800 of 10000 ms")));
     }
 }
