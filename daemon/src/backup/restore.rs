@@ -213,7 +213,7 @@ pub async fn replace(
         Err(error) => Err(error),
     };
     if let Err(error) = &done {
-        tracing::warn!(%error, "the restore failed; its staged entries were deleted");
+        tracing::warn!(%error, "the restore failed; deleting its staged entries");
         if let Err(error) = step(consensus, &Restore::Abort { id }).await {
             tracing::warn!(%error, "the staged entries of a failed restore stay until the next restore begins");
         }
