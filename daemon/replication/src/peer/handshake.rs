@@ -33,6 +33,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a peer may leave data unacknowledged. Heartbeats need a new connection soon. A slow disk of the peer does not count,
 /// because its kernel acknowledges.
 const SILENCE_MAX_RAFT: Duration = Duration::from_millis(1_500);
+/// The limit for the requests of clients. TCP doubles its pause after each repetition, so with a longer limit they would still wait for many
+/// seconds after a partition has ended.
+const SILENCE_MAX_FORWARD: Duration = Duration::from_secs(5);
 /// The limit for large transfers: a receiver that waits for its disk closes its TCP window, which counts as silence.
 const SILENCE_MAX_BULK: Duration = Duration::from_secs(30);
 /// The limit for the server, which does not know the purpose when it accepts. The longer limit is safe, because the client has its own.
@@ -304,7 +307,8 @@ pub(super) async fn connect(target: &str, silence_max: Duration) -> Result<(TcpS
 fn silence_max(purpose: Purpose) -> Duration {
     match purpose {
         Purpose::Append | Purpose::Vote => SILENCE_MAX_RAFT,
-        Purpose::Snapshot | Purpose::Forward | Purpose::Join => SILENCE_MAX_BULK,
+        Purpose::Forward => SILENCE_MAX_FORWARD,
+        Purpose::Snapshot | Purpose::Join => SILENCE_MAX_BULK,
     }
 }
 
