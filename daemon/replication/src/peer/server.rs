@@ -131,9 +131,7 @@ pub async fn serve<H: PeerHandler>(
     metrics: PeerMetrics,
     stop: CancellationToken,
 ) {
-    if let Err(error) = defer_accept(&listener, SILENT_S) {
-        warn!(%error, "silent connections count as unfinished handshakes at once");
-    }
+    defer_accept(&listener, SILENT_S);
     let slots = Arc::new(Semaphore::new(limits.connections_max));
     let joiners = Arc::new(Semaphore::new(JOINERS_MAX));
     let quiet = Arc::new(Quiet::default());
