@@ -42,8 +42,8 @@ pub type Body = Either<Full<Bytes>, Incoming>;
 
 /// Time limit for a connection to one server, including the TLS handshake.
 const CONNECT_MAX: Duration = Duration::from_secs(1);
-/// The same for heartbeats after all servers have failed. If handshakes are slow because many hosts connect, each one that is abandoned and
-/// repeated makes them slower.
+/// Time limit for the connection of heartbeats after all servers have failed. Handshakes are slow if many hosts connect, and abandoning and
+/// repeating them would make that worse.
 const RECONNECT_MAX: Duration = Duration::from_secs(4);
 /// A connection is lost if the server acknowledges no data for this time.
 const SILENCE_MS_MAX: u32 = 4_000;
@@ -93,7 +93,7 @@ struct Shared {
     pool: Mutex<Pool>,
     own: Semaphore,
     connecting: Semaphore,
-    /// The same for requests that wait for a change.
+    /// Limits the connections that are opened at the same time for requests that wait for a change.
     watches_connecting: Semaphore,
     /// Set as soon as a server has confirmed that this host is no copy of another one.
     no_copy: OnceCell<()>,
