@@ -4,6 +4,7 @@ import json
 import os
 import pathlib
 import random
+import shutil
 import signal
 import socket
 import subprocess
@@ -189,6 +190,8 @@ class Cluster:
         return until("there is a leader", look)
 
     def stop(self):
+        """Ends the nodes and deletes their data, because even an empty node takes 128 MiB. Their logs stay."""
         for node in [*self.servers, *self.agents]:
             if node.process:
                 node.kill()
+            shutil.rmtree(node.data, ignore_errors=True)

@@ -9,8 +9,8 @@ from frame import Cluster, until
 
 ConsulInstance = collections.namedtuple("ConsulInstance", ["container", "port", "version"])
 
-# The tests register hosts with the names n1 and n2.
-SETTINGS = {"node.name": "server", "agent.script_checks": "all"}
+# The tests register hosts with the names n1 and n2. Each test starts a node, which by default first writes 64 MiB for its log.
+SETTINGS = {"node.name": "server", "agent.script_checks": "all", "storage.log_prealloc": "1MiB"}
 
 
 @pytest.fixture
