@@ -10,6 +10,7 @@ setup_file() {
   . "$BATS_TEST_DIRNAME/../../scripts/lib/consul.bash"
   export HOSTS=1
   hosts_up kb
+  export PAGE=$REPO/runbooks/migrate-from-consul.md
   install --mode=0755 "$(consul_program "$REPO")" "$HOSTS_DIR/1/root/usr/bin/consul"
   cat >"$HOSTS_DIR/1/root/etc/systemd/system/consul.service" <<END
 [Unit]
@@ -21,10 +22,6 @@ WantedBy=multi-user.target
 END
   on 1 systemctl enable --now consul.service
   wait_until "Consul serves" 60 consul_serves
-}
-
-setup() {
-  PAGE=$REPO/runbooks/migrate-from-consul.md
 }
 
 # Checks that Consul uses its port and accepts writes.

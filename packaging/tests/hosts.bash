@@ -325,12 +325,24 @@ load_is_whole() {
   jq --exit-status '.refused == 0 and .reset == 0 and .timeout == 0 and .failed == 0 and .done > 20' "$BATS_TEST_TMPDIR/load-$1"
 }
 
-# bats calls these two functions. Tests that have more to clean up define their own.
+# bats calls these three functions. Tests that have more to clean up define their own.
 teardown_file() { hosts_down; }
+
+# The tests of a file depend on each other. After a failure, each later test would wait for minutes and fail, too.
+setup() {
+  [[ ! -e $BATS_FILE_TMPDIR/failed ]] || skip "an earlier test of this file failed"
+}
 
 teardown() {
   end_left_running
-  [[ -n ${BATS_TEST_COMPLETED:-} ]] || hosts_tell
+  if_failed hosts_tell
+}
+
+# Records that the current test failed and runs the command, unless the test passed or was skipped.
+if_failed() {
+  [[ -z ${BATS_TEST_COMPLETED:-} ]] || return 0
+  touch "$BATS_FILE_TMPDIR/failed"
+  "$@" || true
 }
 
 # Ends the processes that a failed test left running.

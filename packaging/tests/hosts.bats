@@ -13,7 +13,7 @@ setup_file() {
 teardown() {
   end_left_running
   [[ ! -e $BATS_TEST_TMPDIR/frozen ]] || disk_thaw 2
-  [[ -n ${BATS_TEST_COMPLETED:-} ]] || hosts_tell
+  if_failed hosts_tell
 }
 
 # Stalls the threads with the name $2 in the daemon of host $1, until the daemon ends.

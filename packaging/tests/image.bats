@@ -39,9 +39,7 @@ teardown_file() {
   ip netns del "$SWITCH" 2>/dev/null || true
 }
 
-teardown() {
-  [[ -n ${BATS_TEST_COMPLETED:-} ]] || tail --lines=15 "$OUT"/*.log || true
-}
+teardown() { if_failed tail --lines=15 "$OUT"/*.log; }
 
 # Runs a command in container $1.
 inside() { runc exec "$HOSTS_NAME-$1" "${@:2}"; }
