@@ -90,7 +90,6 @@ fn renewed_certificates_and_a_new_authority_fail_no_request_in_five_lifetimes() 
         nodes: 3,
         raft: "timing = \"wan\"",
         entry: Entry::Own(format!("form = \"init\"\ncertificate_life = \"{LIFE}\"")),
-        beside_others: true,
         ..Options::default()
     });
     cluster.nodes.iter().for_each(|node| {

@@ -2,7 +2,6 @@
 //! cluster.
 
 use crate::pause::{NONE, Shared, StopsClients, client};
-use crate::support::cluster::elsewhere;
 use crate::support::node::own_program;
 use crate::support::wait::so;
 use crate::support::{Cluster, Node, Options, Reply, Writers, check_writes, wait_until};
@@ -253,7 +252,7 @@ fn a_voter_that_is_demoted_stays_a_learner_until_it_is_promoted() {
 impl Cluster {
     /// Changes the node's address in its own configuration, and in those of the nodes in `told`.
     pub(crate) fn move_node(&mut self, at: usize, told: &[usize]) {
-        let (from, to) = (self.nodes[at].http.ip(), elsewhere(at + 1));
+        let (from, to) = (self.nodes[at].http.ip(), self.elsewhere(at + 1));
         let (from_text, to_text) = (format!("{from}:"), format!("{to}:"));
         self.nodes[at].replace_in_config(&from_text, &to_text);
         for other in told {
@@ -295,7 +294,7 @@ fn a_node_that_moved_announces_its_address_and_keeps_its_id_and_vote() {
         let leader = &cluster.nodes[cluster.leader()];
         let status = leader.status()?;
         let member = member(&status, &cluster.nodes[at].name).ok_or("it is no member")?;
-        so(member.rpc.starts_with(&elsewhere(at + 1).to_string()), format!("{member:?}"))
+        so(member.rpc.starts_with(&cluster.elsewhere(at + 1).to_string()), format!("{member:?}"))
     });
     cluster.wait_moved();
     let after = cluster.wait_healthy();

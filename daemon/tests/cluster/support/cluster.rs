@@ -4,17 +4,16 @@ use super::certs;
 use super::janitor::Janitor;
 use super::net::{self, Net};
 use super::node::{Node, own_program, tail};
+use super::subnet::Subnet;
 use super::wait::{so, wait_until};
 use konsul_api::cluster::{ClusterStatus, DigestAnswer, Role};
 use std::fmt::Write as _;
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Only one cluster runs at a time: claims about timing do not hold on a machine that runs several.
-static TURN: Mutex<()> = Mutex::new(());
 static SERIAL: AtomicU32 = AtomicU32::new(0);
 
 /// The file system of the nodes' data.
@@ -44,8 +43,6 @@ pub(crate) enum Entry {
 pub(crate) struct Options {
     pub(crate) nodes: usize,
     pub(crate) entry: Entry,
-    /// Runs in parallel with other clusters, for tests that take minutes and make no claim about timing.
-    pub(crate) beside_others: bool,
     /// Number of additional nodes, which the others do not know. They join when a test starts them.
     pub(crate) spare: usize,
     /// Lines of the section `raft`.
@@ -68,7 +65,7 @@ pub(crate) struct Cluster {
     // The fields are dropped in this order.
     _janitor: Janitor,
     pub(crate) dir: PathBuf,
-    _turn: Option<MutexGuard<'static, ()>>,
+    subnet: Subnet,
 }
 
 impl Cluster {
@@ -86,14 +83,12 @@ impl Cluster {
 
     /// Prepares a cluster without starting its nodes.
     pub(crate) fn prepare(options: Options) -> Cluster {
-        let turn = (!options.beside_others).then(|| TURN.lock().unwrap_or_else(PoisonError::into_inner));
+        let subnet = Subnet::reserve();
         let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
         let dir = tempfile::Builder::new().prefix("konsul-").tempdir().unwrap().keep();
         let janitor = Janitor::start(&dir, if options.net { net::prefix(serial) } else { String::new() }.as_str());
         let net = options.net.then(|| Net::create(serial, options.nodes + options.spare));
-        // The low numbers belong to the cluster that holds `TURN`.
-        let first = if options.beside_others { BESIDE } else { 0 };
-        let address = |node| if options.net { net::address(node) } else { loopback(first + node) };
+        let address = |node| if options.net { net::address(node) } else { subnet.address(node) };
         let names: Vec<(String, IpAddr)> =
             (1..=options.nodes + options.spare).map(|n| (format!("n{n}"), address(n))).collect();
         if matches!(options.entry, Entry::Peers) {
@@ -128,12 +123,13 @@ impl Cluster {
         });
         let mut nodes: Vec<Node> = nodes.collect();
         let spare = nodes.split_off(options.nodes);
-        Cluster { nodes, spare, net, _janitor: janitor, dir, _turn: turn }
+        Cluster { nodes, spare, net, _janitor: janitor, dir, subnet }
     }
 
     /// Returns a node that the others do not know, with the number `n`. `config` is added to its own addresses and directories.
     pub(crate) fn stranger(&self, n: usize, config: &str) -> Node {
-        let (name, address, home) = (format!("n{n}"), loopback(n), self.dir.join("nodes").join(format!("n{n}")));
+        let (name, address) = (format!("n{n}"), self.subnet.address(n));
+        let home = self.dir.join("nodes").join(&name);
         let node = Node {
             name: name.clone(),
             http: SocketAddr::new(address, 8500),
@@ -155,6 +151,11 @@ impl Cluster {
         );
         fs::write(&node.config, text).unwrap();
         node
+    }
+
+    /// Returns an alternative address for node `n`.
+    pub(crate) fn elsewhere(&self, n: usize) -> IpAddr {
+        self.subnet.address(100 + n)
     }
 
     pub(crate) fn net(&self) -> &Net {
@@ -262,22 +263,6 @@ impl Cluster {
         });
         assert!(digests.iter().all(|digest| *digest == digests[0]), "the nodes hold different states: {digests:?}");
     }
-}
-
-/// Far from the addresses of any other cluster of this process.
-const BESIDE: usize = 50;
-
-/// Returns an alternative address for node `n`.
-pub(crate) fn elsewhere(n: usize) -> IpAddr {
-    loopback(100 + n)
-}
-
-/// Returns a loopback address that only this process uses, so that the clusters of parallel test processes do not collide.
-fn loopback(node: usize) -> IpAddr {
-    let process = std::process::id();
-    let low = u8::try_from(process % 256).unwrap();
-    let high = u8::try_from(1 + process / 256 % 254).unwrap();
-    IpAddr::V4(Ipv4Addr::new(127, high, low, u8::try_from(node).unwrap()))
 }
 
 fn config(dir: &Path, node: &Node, names: &[(String, IpAddr)], options: &Options) -> String {

@@ -12,6 +12,7 @@ pub(crate) mod konsulctl;
 pub(crate) mod mount;
 pub(crate) mod net;
 pub(crate) mod node;
+mod subnet;
 pub(crate) mod wait;
 pub(crate) mod workload;
 
