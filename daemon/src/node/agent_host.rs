@@ -137,7 +137,7 @@ impl AgentHost {
         let started = Supervisor::start(["listening", "connected to a server"]);
         let (supervisor, [listening, connected]) = started.map_err(|source| NodeError::Supervisor { source })?;
         data_dir::warn_if_of_another_user(&config.storage.data_dir);
-        let ports = Ports::open(&config, passed).await?;
+        let ports = Ports::open(&config, passed)?;
         listening.met();
         let (clock, metrics) = (Clock::start(), Metrics::of_agent(&config.node.name, &config.http.datacenter));
         let is_first_use = std::mem::take(&mut identity.is_unused);

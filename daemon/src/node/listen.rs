@@ -4,14 +4,14 @@ use super::NodeError;
 use crate::config::{Config, is_ipv6_only};
 use crate::dns::{self, DnsConfig};
 use crate::http::{self, AdminSocketError, Listeners, Listening};
-use crate::systemd::{Passed, SocketsError, is_enabled};
+use crate::systemd::{Passed, SocketsError, is_enabled, open_port};
 use crate::telemetry::chain;
 use rustix::fs::{Access, access};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind as bind_socket, socket_with, sockopt};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
-use tokio::net::{TcpListener, TcpSocket, UnixListener};
+use tokio::net::{TcpListener, UnixListener};
 
 /// Names of the passed sockets (`FileDescriptorName=`).
 const HTTP: &str = "http";
@@ -22,8 +22,6 @@ const ISSUERS: &str = "issuers";
 const ADMIN: &str = "admin";
 /// The passed directory of the state, which the service manager keeps open for the next process. It is not a socket.
 pub(super) const STATE: &str = "state";
-/// Maximum number of connections that wait to be accepted, as in tokio.
-const BACKLOG: u32 = 1024;
 /// The first path at which konsulctl looks for the admin socket.
 const ADMIN_SOCKET: &str = "/run/konsul/admin.sock";
 /// The name of the admin socket in a data directory.
@@ -66,17 +64,17 @@ pub(super) fn passed() -> Result<Passed, SocketsError> {
 }
 
 impl Ports {
-    pub(super) async fn open(config: &Config, mut passed: Passed) -> Result<Ports, NodeError> {
+    pub(super) fn open(config: &Config, mut passed: Passed) -> Result<Ports, NodeError> {
         let mut list = Vec::new();
         let rpc = passed.tcp(RPC)?;
         let (rpc, unserved_rpc) = match config.peer.listen {
-            Some(wanted) => (peer_listeners(wanted, rpc, &mut list).await?, None),
+            Some(wanted) => (peer_listeners(wanted, rpc, &mut list)?, None),
             None => (Vec::new(), unserved(rpc)?),
         };
-        let tcp = take(HTTP, &config.http.listen, passed.tcp(HTTP)?, &mut list).await?;
-        let https = take(HTTPS, &config.http.https.listen, passed.tcp(HTTPS)?, &mut list).await?;
-        let issuers = take(ISSUERS, &config.http.https.issuer_listen, Vec::new(), &mut list).await?;
-        let dns = dns_sockets(&config.dns, &mut passed, &mut list).await?;
+        let tcp = take(HTTP, &config.http.listen, passed.tcp(HTTP)?, &mut list)?;
+        let https = take(HTTPS, &config.http.https.listen, passed.tcp(HTTPS)?, &mut list)?;
+        let issuers = take(ISSUERS, &config.http.https.issuer_listen, Vec::new(), &mut list)?;
+        let dns = dns_sockets(&config.dns, &mut passed, &mut list)?;
         let (admin, own_admin) = admin_socket(config, passed.unix(ADMIN)?, &mut list)?;
         let http = Listeners { tcp, admin, ..Listeners::default() };
         Ok(Ports { http, https, issuers, dns, rpc, unserved_rpc, list, own_admin })
@@ -93,7 +91,7 @@ fn unserved(passed: Vec<std::net::TcpListener>) -> Result<Option<TcpListener>, N
 /// Returns the listeners for other nodes. The node publishes the address of the first one. On a host without an IPv4 address,
 /// `wanted` is `[::]` if `0.0.0.0` is configured. The service manager binds its socket without checking the host, so `[::]` is
 /// opened in addition.
-async fn peer_listeners(
+fn peer_listeners(
     wanted: SocketAddr,
     passed: Vec<std::net::TcpListener>,
     list: &mut Vec<Listening>,
@@ -103,13 +101,13 @@ async fn peer_listeners(
         && !passed.is_empty()
         && passed.iter().all(|listener| listener.local_addr().is_ok_and(|address| address == ipv4));
     if !is_deaf {
-        return take(RPC, &[wanted], passed, list).await;
+        return take(RPC, &[wanted], passed, list);
     }
-    let bound = bind(wanted, &[ipv4, wanted]).await.map_err(|source| NodeError::Listen { address: wanted, source })?;
+    let bound = bind(wanted, &[ipv4, wanted]).map_err(|source| NodeError::Listen { address: wanted, source })?;
     tracing::info!(socket = RPC, address = %wanted, "opened another socket, because the passed one accepts only IPv4");
     list.push(Listening { name: RPC, address: wanted.to_string(), is_passed: false });
     let mut listeners = vec![bound];
-    listeners.extend(take(RPC, &[ipv4], passed, list).await?);
+    listeners.extend(take(RPC, &[ipv4], passed, list)?);
     Ok(listeners)
 }
 
@@ -122,19 +120,12 @@ pub(super) fn advice(error: &io::Error) -> &'static str {
     }
 }
 
-async fn bind(address: SocketAddr, configured: &[SocketAddr]) -> io::Result<TcpListener> {
-    if !is_ipv6_only(address, configured) {
-        return TcpListener::bind(address).await;
-    }
-    let socket = TcpSocket::new_v6()?;
-    socket.set_reuseaddr(true)?;
-    sockopt::set_ipv6_v6only(&socket, true)?;
-    socket.bind(address)?;
-    socket.listen(BACKLOG)
+fn bind(address: SocketAddr, configured: &[SocketAddr]) -> io::Result<TcpListener> {
+    open_port(address, is_ipv6_only(address, configured))
 }
 
 /// Returns the passed sockets if there are any, and otherwise binds all configured addresses.
-async fn take(
+fn take(
     name: &'static str,
     configured: &[SocketAddr],
     passed: Vec<std::net::TcpListener>,
@@ -148,7 +139,7 @@ async fn take(
     }
     if !is_passed {
         for address in configured {
-            let bound = bind(*address, configured).await;
+            let bound = bind(*address, configured);
             listeners.push(bound.map_err(|source| NodeError::Listen { address: *address, source })?);
         }
     }
@@ -171,11 +162,7 @@ async fn take(
 }
 
 /// Returns a UDP and a TCP socket for each address: those that were passed, or new ones.
-async fn dns_sockets(
-    config: &DnsConfig,
-    passed: &mut Passed,
-    list: &mut Vec<Listening>,
-) -> Result<dns::Sockets, NodeError> {
+fn dns_sockets(config: &DnsConfig, passed: &mut Passed, list: &mut Vec<Listening>) -> Result<dns::Sockets, NodeError> {
     if config.listen.is_empty() {
         if passed.close(DNS) > 0 {
             tracing::warn!("a socket for DNS was passed, but dns.listen is empty: stop konsul-dns.socket");
@@ -194,7 +181,7 @@ async fn dns_sockets(
     let mut sockets = dns::Sockets { udp, tcp };
     if !is_passed {
         for address in &config.listen {
-            match own_dns_sockets(*address, &config.listen).await {
+            match own_dns_sockets(*address, &config.listen) {
                 Ok((udp, tcp)) => {
                     sockets.udp.push(udp);
                     sockets.tcp.push(tcp);
@@ -222,11 +209,8 @@ async fn dns_sockets(
 }
 
 /// Binds TCP first: the kernel gives a TCP port to only one socket, but may share a UDP port.
-async fn own_dns_sockets(
-    address: SocketAddr,
-    configured: &[SocketAddr],
-) -> io::Result<(UdpSocket, std::net::TcpListener)> {
-    let tcp = bind(address, configured).await?.into_std()?;
+fn own_dns_sockets(address: SocketAddr, configured: &[SocketAddr]) -> io::Result<(UdpSocket, std::net::TcpListener)> {
+    let tcp = bind(address, configured)?.into_std()?;
     let address = tcp.local_addr()?;
     if !is_ipv6_only(address, configured) {
         return Ok((UdpSocket::bind(address)?, tcp));

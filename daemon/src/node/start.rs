@@ -140,7 +140,7 @@ impl Node {
         if let Some(token) = &token {
             handler.hold(Arc::clone(token));
         }
-        let ports = Ports::open(&self.config, std::mem::take(&mut self.passed)).await?;
+        let ports = Ports::open(&self.config, std::mem::take(&mut self.passed))?;
         let peer_port = self.serve_peers(ports.rpc, ports.unserved_rpc, &handler, work)?;
         let (lobby, wishes) = entry_requests::lobby();
         let (stop, (begin, member)) = (CancellationToken::new(), oneshot::channel());

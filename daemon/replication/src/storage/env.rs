@@ -1,4 +1,4 @@
-//! Opens LMDB environments. This is the only unsafe code of the daemon.
+//! Opens LMDB environments.
 
 use crate::durable;
 use heed::{Env, EnvFlags, EnvOpenOptions, MdbError, WithoutTls};

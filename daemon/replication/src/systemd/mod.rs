@@ -5,12 +5,14 @@
 
 mod enabled;
 mod notify;
+mod own_port;
 mod progress_monitor;
 mod pulse;
 mod sockets;
 mod supervisor;
 
 pub use enabled::is_enabled;
+pub use own_port::open_port;
 pub use progress_monitor::Verdict;
 pub use pulse::{Pulse, Watched};
 pub use sockets::{Passed, SocketsError};

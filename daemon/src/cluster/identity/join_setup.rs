@@ -9,6 +9,7 @@ use super::authority::{Authority, AuthorityError};
 use super::files::IdentityFiles;
 use crate::cluster::local::{self, NoAddress};
 use crate::durable::{self, DurableError};
+use crate::systemd::open_port;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -129,7 +130,7 @@ async fn found(authority: &Authority, files: &IdentityFiles) -> Result<(), JoinS
 async fn complete(missing: &mut Option<JoinSetupParts>) -> Result<(), JoinSetupError> {
     let Some(JoinSetupParts { authority, files, port, advertise, address_file }) = missing else { return Ok(()) };
     // The port comes first, because opening it is most likely to fail. If a later step fails, it is closed again.
-    let (bound, at) = port.bind().await?;
+    let (bound, at) = port.bind()?;
     let rpc = local::advertised(advertise.as_deref(), at, None)?;
     durable::write(address_file, rpc.as_bytes())?;
     found(authority, files).await?;
@@ -147,7 +148,7 @@ async fn complete(missing: &mut Option<JoinSetupParts>) -> Result<(), JoinSetupE
 
 impl PeerPort {
     /// Opens the port unless it is open already. Returns the new listener, if any, and the address of the port.
-    async fn bind(&self) -> Result<(Option<TcpListener>, SocketAddr), JoinSetupError> {
+    fn bind(&self) -> Result<(Option<TcpListener>, SocketAddr), JoinSetupError> {
         let (listen, passed) = match self {
             PeerPort::Open(at) => return Ok((None, *at)),
             PeerPort::Closed { listen, passed, .. } => (*listen, passed),
@@ -156,7 +157,7 @@ impl PeerPort {
         if let Some(passed) = passed {
             return Ok((None, passed.local_addr().map_err(failed)?));
         }
-        let bound = TcpListener::bind(listen).await.map_err(failed)?;
+        let bound = open_port(listen, false).map_err(failed)?;
         let at = bound.local_addr().map_err(failed)?;
         Ok((Some(bound), at))
     }
