@@ -1,5 +1,5 @@
-//! Communication with the service manager: passed sockets and status messages. Without a service manager, these functions do
-//! nothing.
+//! Communication with the service manager: passed sockets and status messages. Without a service manager, no messages are sent,
+//! and the node opens its ports itself.
 //!
 //! This module does not depend on the purpose of the sockets, the conditions for a ready node, or the work of the watched threads.
 
