@@ -4,8 +4,8 @@
 //! last state is always read.
 
 use crate::{
-    Context,
     client::{ApiRequest, is_transient},
+    context::Context,
     path::Path,
 };
 use anyhow::Context as _;

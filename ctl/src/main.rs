@@ -10,6 +10,7 @@ mod client;
 mod cmd;
 mod complete;
 mod connection;
+mod context;
 mod difference;
 mod duration;
 mod exit;
@@ -26,33 +27,13 @@ mod waiting;
 
 use crate::{
     args::Args,
-    client::{ApiRequest, Client, ClientError},
+    client::{Client, ClientError},
     cmd::leaderless,
+    context::Context,
     exit::{Exit, Stopped},
     output::{Output, ReaderGone},
 };
-use serde::{Serialize, de::DeserializeOwned};
 use std::{cell::Cell, process::ExitCode};
-
-/// The environment that every command uses.
-pub(crate) struct Context {
-    pub(crate) client: Client,
-    pub(crate) output: Output,
-    /// Whether the command has already printed which nodes answer.
-    pub(crate) has_told_of_nodes: Cell<bool>,
-}
-
-impl Context {
-    /// Sends a request and prints the answer: as JSON if requested, otherwise as the text that `text` returns.
-    pub(crate) async fn show<T: DeserializeOwned + Serialize>(
-        &self,
-        request: &ApiRequest,
-        text: impl FnOnce(&T) -> String,
-    ) -> anyhow::Result<Exit> {
-        let answer: T = self.client.json(request).await?;
-        self.output.result(&answer, || text(&answer))
-    }
-}
 
 fn main() -> ExitCode {
     if complete::answer(args::command) {

@@ -8,8 +8,8 @@
 )]
 
 pub mod acl;
-pub mod agent;
 pub mod backup;
+pub mod checks;
 pub mod cluster;
 pub mod config;
 pub mod dns;
@@ -25,6 +25,7 @@ mod mangled;
 pub mod metrics;
 pub mod node;
 mod prepared_query;
+mod problems;
 pub mod shutdown;
 pub mod upstream;
 

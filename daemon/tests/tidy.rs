@@ -7,6 +7,8 @@
 
 #[path = "tidy/shape.rs"]
 mod shape;
+#[path = "tidy/wings.rs"]
+mod wings;
 
 use shape::paths;
 use std::collections::BTreeSet;
@@ -31,11 +33,11 @@ const FLOORS: [&[&str]; 13] = [
     ],
     &["metrics", "tls", "watch"],
     &["fetch", "upstream"],
-    &["agent", "storage"],
+    &["checks", "storage"],
     &["peer"],
     &["raft"],
     &["acl", "backup", "cluster"],
-    &["issuer", "prepared_query"],
+    &["issuer", "prepared_query", "problems"],
     &["dns", "leader"],
     &["http"],
     &["config"],

@@ -1,8 +1,8 @@
 //! `konsulctl audit`: prints the changes of the cluster, with the client that made each.
 
 use crate::{
-    Context,
     client::is_transient,
+    context::Context,
     exit::Exit,
     interrupt,
     output::{self, Cell},

@@ -1,8 +1,8 @@
 //! `konsulctl autopilot`: its configuration, and the health of the servers.
 
 use crate::{
-    Context,
     client::{ApiRequest, Client, ClientError},
+    context::Context,
     duration,
     exit::Exit,
     output::{self, yes_no},

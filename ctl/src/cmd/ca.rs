@@ -2,8 +2,8 @@
 
 use super::membership::CHANGE;
 use crate::{
-    Context,
     client::ApiRequest,
+    context::Context,
     exit::Exit,
     output::{self, Word, yes_no},
 };

@@ -2,8 +2,8 @@
 
 use super::{leaderless, node::health};
 use crate::{
-    Context,
     client::{ApiRequest, Client},
+    context::Context,
     exit::{Exit, unmet},
     path::Path,
     server::{Server, host_name},

@@ -9,8 +9,8 @@ use super::restart;
 use super::snapshot::{self as cmd_snapshot, Konsuld, Restore, RestoreHow, Save, Snapshot};
 use super::token;
 use crate::{
-    Context,
     client::ApiRequest,
+    context::Context,
     duration::now_ms,
     exit::{Exit, usage},
     file,

@@ -1,8 +1,8 @@
 //! `konsulctl cluster compare`: checks whether all members hold the same state.
 
 use crate::{
-    Context,
     client::ApiRequest,
+    context::Context,
     exit::Exit,
     output::{self, yes_no},
 };

@@ -2,7 +2,7 @@
 
 mod manual;
 
-use crate::{Context, complete, exit::Exit};
+use crate::{complete, context::Context, exit::Exit};
 use anyhow::Context as _;
 use clap_complete::Shell;
 use std::{

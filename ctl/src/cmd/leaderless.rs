@@ -1,6 +1,6 @@
 //! Diagnosis of a cluster without a leader: which of its nodes answer, and what to do.
 
-use crate::{Context, client::Client, exit::Exit};
+use crate::{client::Client, context::Context, exit::Exit};
 use konsul_api::{
     cluster::{ClusterStatus, Member, MemberState},
     number::majority,

@@ -1,8 +1,8 @@
 //! `konsulctl cluster leave|remove|promote|demote|move`: changes which nodes are members, and which of them vote.
 
 use crate::{
-    Context,
     client::ApiRequest,
+    context::Context,
     exit::{Exit, unmet},
     output::{Word, counted},
 };

@@ -32,7 +32,7 @@ pub(crate) mod ui;
 pub(crate) mod upgrade;
 pub(crate) mod watch;
 
-use crate::{Context, exit::Exit};
+use crate::{context::Context, exit::Exit};
 use clap::Subcommand;
 
 /// Everything konsulctl does.

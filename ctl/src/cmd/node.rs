@@ -2,8 +2,8 @@
 
 use super::leaderless;
 use crate::{
-    Context,
     client::{ApiRequest, Client, says_leaderless},
+    context::Context,
     exit::Exit,
     output,
 };

@@ -1,7 +1,7 @@
 //! `konsulctl operator raft`: the members in the terms of Consul's command line.
 
 use super::membership::CHANGE;
-use crate::{Context, client::ApiRequest, exit::Exit, output, path::Path};
+use crate::{client::ApiRequest, context::Context, exit::Exit, output, path::Path};
 use konsul_api::operator::{RaftConfiguration, RaftServer, TransferLeader};
 use serde_json::json;
 

@@ -1,7 +1,7 @@
 //! Preconditions that commands check before they change anything. Each failure ends with exit code 3 and names a remedy.
 
 use crate::{
-    Context,
+    context::Context,
     exit::{Exit, Stopped, unmet},
 };
 use konsul_api::cluster::ClusterStatus;

@@ -5,8 +5,8 @@
 
 use super::{autopilot, leaderless, node};
 use crate::{
-    Context,
     client::{ApiRequest, ClientError},
+    context::Context,
     exit::Exit,
     output::yes_no,
 };

@@ -1,8 +1,8 @@
 //! `konsulctl sessions`: lists and ends sessions, with their expiry and the locks that they hold.
 
 use crate::{
-    Context,
     client::ApiRequest,
+    context::Context,
     exit::Exit,
     output::{self, Cell},
     path::Path,

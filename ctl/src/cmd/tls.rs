@@ -2,7 +2,7 @@
 //!
 //! The URI `konsul://node/NAME` in its certificate identifies a node.  Keys are never printed and never overwritten.
 
-use crate::{Context, exit::Exit, file::text_file};
+use crate::{context::Context, exit::Exit, file::text_file};
 use anyhow::Context as _;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,

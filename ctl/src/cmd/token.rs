@@ -1,8 +1,8 @@
 //! `konsulctl cluster generate-token`, `tokens`, `revoke-token`: manage the tokens with which nodes join.
 
 use crate::{
-    Context,
     client::ApiRequest,
+    context::Context,
     duration,
     exit::{Exit, usage},
     output::{self, Word},

@@ -1,8 +1,8 @@
 //! `konsulctl txn` and `konsulctl batch`: several operations in one request.
 
 use crate::{
-    Context,
     client::{Answer, ApiRequest},
+    context::Context,
     exit::Exit,
     file, output,
 };

@@ -1,8 +1,8 @@
 //! `konsulctl ui`: the two ways to open the web page in a browser.
 
 use crate::{
-    Context,
     client::ApiRequest,
+    context::Context,
     exit::Exit,
     server::{self, PORT, Server},
 };

@@ -159,6 +159,14 @@ fn temp_of(path: &Path) -> Result<PathBuf, DurableError> {
     Ok(path.with_file_name(temp))
 }
 
+/// Creates a file without a name. It is deleted when it is closed, even after a crash.
+pub fn unnamed_file(dir: &Path) -> io::Result<File> {
+    let path = dir.join(format!("http-{}.tmp", uuid::Uuid::new_v4()));
+    let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
+    fs::remove_file(&path)?;
+    Ok(file)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -110,7 +110,8 @@ impl LogFilter {
         // Operators know the parts of this crate as parts of konsuld. A directive with the name of this crate comes later, and wins.
         let parts = self.text.split(',').map(str::trim).filter(|directive| directive.starts_with("konsuld"));
         let parts = parts.map(|directive| directive.replacen("konsuld", env!("CARGO_CRATE_NAME"), 1) + ",");
-        let text = parts.collect::<String>() + &self.text;
+        let moved = self.text.split(',').map(str::trim).flat_map(new_names).map(|directive| directive + ",");
+        let text = parts.chain(moved).collect::<String>() + &self.text;
         let targets: Targets = text.parse().expect("was parsed when the filter was made");
         let everything_at_info = self.text.split(',').any(|directive| directive.trim() == "info");
         if everything_at_info && !self.text.contains("openraft") {
@@ -118,6 +119,16 @@ impl LogFilter {
         }
         targets
     }
+}
+
+/// Returns a directive for each module to which a part has moved since 0.3.0, so that existing filters select the same lines.
+fn new_names(directive: &str) -> impl Iterator<Item = String> {
+    const MOVES: [(&str, &str); 3] = [
+        ("konsuld::agent", "konsuld::checks"),
+        ("konsuld::http::", "konsuld::http::proxy::"),
+        ("konsuld::http::", "konsuld::http::routes::"),
+    ];
+    MOVES.iter().filter_map(move |(old, new)| Some(format!("{new}{}", directive.strip_prefix(old)?)))
 }
 
 impl fmt::Display for LogFilter {
@@ -270,6 +281,14 @@ mod tests {
         let own = "info,konsul_replication::telemetry=debug,konsuld::telemetry=warn";
         assert_eq!(logged(LogFormat::Json, false, own).lines().count(), 2);
         assert_eq!(logged(LogFormat::Json, false, "off").lines().count(), 0);
+    }
+
+    #[test]
+    fn a_part_that_has_moved_is_selected_by_its_former_name() {
+        let filter: LogFilter = "info,konsuld::agent=debug,konsuld::http::kv=debug".parse().unwrap();
+        let is_selected = |part| filter.targets().would_enable(part, &tracing::Level::DEBUG);
+        assert!(is_selected("konsuld::checks::runner") && is_selected("konsuld::http::routes::kv"));
+        assert!(!is_selected("konsuld::http::routes::txn"));
     }
 
     #[test]

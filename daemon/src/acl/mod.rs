@@ -10,6 +10,7 @@ mod access;
 mod guard;
 mod issuers;
 mod method;
+mod mode;
 mod refusals;
 
 pub use access::{Access, AccessError, Caller, Principal};
@@ -17,4 +18,5 @@ pub use guard::{Denied, Guard, Sight};
 pub use issuers::{Issuers, KeysError, LoginError};
 pub use method::Method;
 pub(crate) use method::MethodConfig;
+pub(crate) use mode::shown_mode;
 pub use refusals::{Missing, Refusal, Refusals};

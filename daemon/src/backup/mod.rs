@@ -11,6 +11,7 @@ mod access;
 mod archive;
 mod carry_forward;
 mod chain;
+pub(crate) mod consul;
 mod facts;
 mod header;
 mod held_keys;

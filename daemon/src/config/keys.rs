@@ -4,7 +4,7 @@
 use super::hint::did_you_mean;
 use super::value::{Kind, Setting};
 use super::{Form, StaticPeer, Timing, TlsMode};
-use crate::agent::ScriptChecks;
+use crate::checks::ScriptChecks;
 use crate::http::NonLeaderWrites;
 use crate::raft::Consistency;
 use crate::telemetry::{LogFilter, LogFormat};

@@ -24,7 +24,7 @@ pub use listen::is_ipv6_only;
 pub use reload::{Again, Loaded};
 pub use settings::Problem;
 
-use crate::agent::{AgentConfig, Definitions};
+use crate::checks::{AgentConfig, Definitions};
 use crate::clock::rate::RateConfig;
 use crate::cluster::discovery::{AwsEnvironment, DiscoveryConfig};
 use crate::dns::DnsConfig;

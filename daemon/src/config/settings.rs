@@ -3,7 +3,7 @@
 use super::keys::{KEYS, Key, Typed};
 use super::raw::Raw;
 use super::value::{BadValue, Setting, Value};
-use crate::agent::Mistake;
+use crate::checks::Mistake;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;

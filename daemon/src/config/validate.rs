@@ -12,7 +12,7 @@ use super::{
     ClusterSection, Config, Form, HttpConfig, NodeSection, PeerSection, RaftSection, StaticPeer, StorageSection,
     Timing, TlsConfig, TlsMode, TlsSection,
 };
-use crate::agent::AgentConfig;
+use crate::checks::AgentConfig;
 use crate::clock::rate::RateConfig;
 use crate::http::{HttpLimits, HttpsConfig};
 use crate::storage::PAGE_BYTES;

@@ -1,6 +1,6 @@
 //! Parses the value of a single key according to its kind.
 
-use crate::agent::ScriptChecks;
+use crate::checks::ScriptChecks;
 use crate::http::NonLeaderWrites;
 use crate::raft::Consistency;
 use crate::telemetry::{LogFilter, LogFormat};

@@ -1,6 +1,6 @@
 //! Changes of the services and checks of a host, as clients request them.
 
-use crate::agent::{CheckDefinition, Document, ServiceDefinition, status_word};
+use crate::checks::{CheckDefinition, Document, ServiceDefinition, status_word};
 use crate::go_format::object::{self, Members, Object};
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::path;

@@ -1,7 +1,7 @@
 //! The configuration of the HTTP API, and the parts of the node that it uses.
 
 use crate::acl::Access;
-use crate::agent::{Agent, Catalog};
+use crate::checks::{Catalog, HostChecks};
 use crate::clock::Clock;
 use crate::cluster::audit::Audit;
 use crate::cluster::entry_requests::EntryHandle;
@@ -9,7 +9,7 @@ use crate::cluster::identity::CertificateStatus;
 use crate::cluster::liveness::AgentLiveness;
 use crate::dns::Resolver;
 use crate::http::limits::{HttpLimits, LiveLimits};
-use crate::http::pending::PendingChanges;
+use crate::http::proxy::pending::PendingChanges;
 use crate::issuer::Issuer;
 use crate::metrics::{Metrics, Refused};
 use crate::raft::{Consensus, Consistency};
@@ -140,7 +140,7 @@ pub struct Cluster {
 pub struct AgentParts {
     pub host: Host,
     /// The services and checks of this host.
-    pub agent: Agent,
+    pub agent: HostChecks,
     /// The catalog of that agent.
     pub catalog: Arc<dyn Catalog>,
     /// The servers. Requests of clients wait for one as long as this handle says.

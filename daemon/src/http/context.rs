@@ -1,13 +1,11 @@
 //! The context of every handler: the parts of the node, and the parsed request.
 
 use crate::acl::Caller;
-use crate::agent::{Agent, Catalog};
+use crate::checks::{Catalog, HostChecks};
 use crate::cluster::attempts::Attempts;
 use crate::cluster::entry_requests::EntryHandle;
 use crate::http::agent_contacts::LastContacts;
 use crate::http::config::{AgentParts, Cluster, Host, NonLeaderWrites, WaitingNode};
-use crate::http::known_rights::{KnownRights, report_refusals};
-use crate::http::pending::PendingChanges;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult, status};
@@ -15,11 +13,13 @@ use crate::http::protocol::headers::{self, name, value};
 use crate::http::protocol::json;
 use crate::http::protocol::query::{QueryString, ReadOptions};
 use crate::http::protocol::upload::Limit;
+use crate::http::proxy::known_rights::{KnownRights, report_refusals};
+use crate::http::proxy::pending::PendingChanges;
+use crate::http::proxy::relay::{NoResponse, Relay};
+use crate::http::proxy::shared_question::SharedQuestions;
 use crate::http::read::blocking::Blocking;
 use crate::http::read::large::{LargeAnswers, Workers};
 use crate::http::read::reader::Reader;
-use crate::http::relay::{NoResponse, Relay};
-use crate::http::shared_question::SharedQuestions;
 use crate::http::waiter::Waiter;
 use crate::raft::{Consistency, Contact, ReadPermit};
 use crate::upstream::Upstream;
@@ -64,7 +64,7 @@ impl WaitingNode {
 pub(crate) struct Context {
     pub(crate) host: Host,
     /// The services and checks of this host.
-    pub(crate) agent: Agent,
+    pub(crate) agent: HostChecks,
     pub(crate) cluster: Cluster,
     /// Performs reads that are too large for the threads that serve requests.
     pub(crate) reader: Reader,
@@ -86,7 +86,7 @@ pub(crate) type SharedAnswer = Result<Option<Response<Bytes>>, NoResponse>;
 pub(crate) struct AgentNode {
     pub(crate) host: Host,
     /// The services and checks of this host.
-    pub(crate) agent: Agent,
+    pub(crate) agent: HostChecks,
     pub(crate) catalog: Arc<dyn Catalog>,
     pub(crate) upstream: Upstream,
     /// Changes that wait for a server.
@@ -181,7 +181,7 @@ impl ApiRequest<'_> {
 impl Context {
     pub(crate) fn new(
         host: Host,
-        agent: Agent,
+        agent: HostChecks,
         cluster: Cluster,
         tasks: TaskTracker,
         stop: CancellationToken,

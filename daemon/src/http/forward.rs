@@ -4,17 +4,17 @@
 //! kept current, and while no server answers.
 
 use crate::http::context::{AgentNode, ApiRequest, SharedAnswer};
-use crate::http::forwarded_read::{Digest, ForwardedRead};
-use crate::http::kept_answers::ANSWER_BYTES_MAX;
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::body::{self, Body};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, name, value};
 use crate::http::protocol::query::ReadOptions;
 use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::relay::{FORWARDED_MAX, NoResponse, Relay, WHOLE_BYTES_MAX};
+use crate::http::proxy::forwarded_read::{Digest, ForwardedRead};
+use crate::http::proxy::kept_answers::ANSWER_BYTES_MAX;
+use crate::http::proxy::relay::{FORWARDED_MAX, NoResponse, Relay, WHOLE_BYTES_MAX};
+use crate::http::proxy::shared_question::Place;
 use crate::http::route::{Errors, Method, Reads, Route};
-use crate::http::shared_question::Place;
 use crate::http::waiter::Waiter;
 use crate::raft::{Consistency, Contact, NotCommitted, ReadError};
 use crate::upstream;

@@ -2,7 +2,6 @@
 
 use crate::acl::Guard;
 use crate::go_format::object;
-use crate::http::cluster::membership::{NODE_LIMIT, removed_agent};
 use crate::http::context::{AgentNode, ApiRequest};
 use crate::http::forward::no_leader;
 use crate::http::local_view::members::{described, require_failed, with_agent};
@@ -12,6 +11,7 @@ use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, Upload};
 use crate::http::rights::{self, only_for_administrators, right};
 use crate::http::route::Route;
+use crate::http::routes::cluster::membership::{NODE_LIMIT, removed_agent};
 use crate::http::servers::{AgentContext, Answer, HostChange, Servers, Sought};
 use crate::upstream;
 use bytes::Bytes;

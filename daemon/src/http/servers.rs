@@ -2,7 +2,7 @@
 //! everything else they ask the servers, so they can also serve a host that is not a member of the cluster.
 
 use crate::acl::Guard;
-use crate::agent::Agent;
+use crate::checks::HostChecks;
 use crate::http::change::Change;
 use crate::http::config::Host;
 use crate::http::context::ApiRequest;
@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) struct AgentContext<'c> {
     pub(crate) host: &'c Host,
     /// The services and checks of this host.
-    pub(crate) agent: &'c Agent,
+    pub(crate) agent: &'c HostChecks,
     pub(crate) servers: &'c dyn Servers,
     /// The threads that write large responses.
     pub(crate) workers: &'c Workers,

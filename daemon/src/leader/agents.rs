@@ -8,7 +8,7 @@
 
 use super::LeaderDeps;
 use super::members::{Host, Known, UNREACHABLE, Update, propose};
-use crate::agent::{Changes, subscribe_to_hosts};
+use crate::checks::{Changes, subscribe_to_hosts};
 use crate::clock::Timestamp;
 use crate::cluster::audit::{Event, Outcome, event, split_origin};
 use crate::cluster::liveness::AgentLiveness;

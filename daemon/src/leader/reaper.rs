@@ -2,7 +2,7 @@
 //! because the hosts that registered them may be gone.
 
 use super::LeaderDeps;
-use crate::agent::Job;
+use crate::checks::Job;
 use crate::clock::Timestamp;
 use crate::raft::Consistency;
 use crate::telemetry::chain;
@@ -122,7 +122,7 @@ impl Due {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::{Probe, Thresholds};
+    use crate::checks::{Probe, Thresholds};
     use konsul_state::Index;
 
     fn job(after_s: u64) -> String {

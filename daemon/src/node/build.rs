@@ -1,7 +1,7 @@
 //! Derives the settings of each part from the configuration.
 
 use super::reload::ReloadHandle;
-use crate::agent::{Agent, AgentHost, AgentTask, Catalog};
+use crate::checks::{Catalog, CheckedHost, ChecksTask, HostChecks};
 use crate::clock::Clock;
 use crate::cluster::enrol::EnrollerParts;
 use crate::cluster::entry::Newcomer;
@@ -192,15 +192,15 @@ pub(super) fn agent(
     catalog: Arc<dyn Catalog>,
     metrics: &Metrics,
     reload: &ReloadHandle,
-) -> (Agent, AgentTask) {
-    let host = AgentHost {
+) -> (HostChecks, ChecksTask) {
+    let host = CheckedHost {
         catalog,
         node: config.node.name.clone(),
         hold: config.raft.hold,
         reload: reload.requests(),
         deadlines: config.storage.data_dir.join("ttl-checks.json"),
     };
-    let (agent, task) = Agent::new(host, config.agent.clone(), metrics.agent.clone());
+    let (agent, task) = HostChecks::new(host, config.agent.clone(), metrics.agent.clone());
     reload.set_agent(&agent);
     (agent, task)
 }

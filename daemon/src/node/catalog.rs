@@ -1,6 +1,6 @@
 //! The catalog of a member, for the agent of its host.
 
-use crate::agent::{Catalog, CatalogError, Changes, Part, Written, subscribe, subscribe_to};
+use crate::checks::{Catalog, CatalogError, Changes, Part, Written, subscribe, subscribe_to};
 use crate::raft::{Consensus, Consistency, ProposeError, ReadError};
 use futures_util::future::BoxFuture;
 use konsul_state::{CatalogWrite, HostRows, StateError, View};

@@ -1,7 +1,7 @@
 //! Keeps the address of a host without a server current in the catalog. A server accepts only the address from which the host connects.
 
 use super::remote_catalog::RemoteCatalog;
-use crate::agent::{Catalog as _, CatalogError};
+use crate::checks::{Catalog as _, CatalogError};
 use crate::cluster::local;
 use crate::telemetry::chain;
 use crate::upstream::Upstream;

@@ -5,7 +5,7 @@
 //! leader has. Until then it answers like a node without a cluster.
 
 use super::{enter, supervise};
-use crate::agent::{Agent, AgentTask};
+use crate::checks::{ChecksTask, HostChecks};
 use crate::cluster::entry_requests::{EntryHandle, EntryRequest};
 use crate::http::{Cluster, Joined};
 use crate::raft::Consensus;
@@ -35,7 +35,7 @@ pub(super) struct Opening {
     pub(super) http: Http,
     /// `None`: DNS already has access to the state.
     pub(super) dns: Option<oneshot::Sender<Consensus>>,
-    pub(super) checks: AgentTask,
+    pub(super) checks: ChecksTask,
     pub(super) lobby: EntryHandle,
     /// The request of the client that made this node join.
     pub(super) asked: Option<EntryRequest>,
@@ -46,7 +46,7 @@ pub(super) struct Opening {
 /// The HTTP runtime.
 pub(super) struct Http {
     pub(super) begin: oneshot::Sender<Joined>,
-    pub(super) agent: Agent,
+    pub(super) agent: HostChecks,
     pub(super) cluster: Cluster,
     pub(super) threads: Handle,
     pub(super) stop: CancellationToken,

@@ -4,7 +4,7 @@
 //! or none. Only the definitions of services are always read, and each of their files counts on its own. The meaning of a key is
 //! known only to the part that owns it.
 
-use crate::agent::Agent;
+use crate::checks::HostChecks;
 use crate::cluster::identity::CertificateFiles;
 use crate::config::{Again, ConfigError, Loaded};
 use crate::http::LiveLimits;
@@ -41,7 +41,7 @@ pub(super) enum ReloadError {
 /// Connects the agent of this host with the reloader in both directions.
 pub(super) struct ReloadHandle {
     requests: ReloadRequests,
-    agent: Arc<OnceLock<Agent>>,
+    agent: Arc<OnceLock<HostChecks>>,
 }
 
 impl ReloadHandle {
@@ -50,7 +50,7 @@ impl ReloadHandle {
     }
 
     /// Includes the definitions of the agent in later reloads.
-    pub(super) fn set_agent(&self, agent: &Agent) {
+    pub(super) fn set_agent(&self, agent: &HostChecks) {
         self.agent.get_or_init(|| agent.clone());
     }
 }
@@ -64,7 +64,7 @@ pub(super) struct Reloader {
     metrics: ReloadMetrics,
     supervisor: Supervisor,
     /// Set when the node is a member.
-    agent: Arc<OnceLock<Agent>>,
+    agent: Arc<OnceLock<HostChecks>>,
 }
 
 impl Reloader {
@@ -91,7 +91,7 @@ impl Reloader {
                 self.supervisor.reloading();
                 let reloaded = self.reload();
                 self.tell(&reloaded);
-                let mistakes = self.agent.get().map(Agent::reload).unwrap_or_default();
+                let mistakes = self.agent.get().map(HostChecks::reload).unwrap_or_default();
                 // The service manager is notified even if the reload was refused.
                 self.supervisor.reloaded();
                 if let Some(answer) = request {

@@ -3,7 +3,7 @@
 //! One request for the rows is always open, on which this host and a server show each other that they are alive. The server answers it after a
 //! change. Without a server the last rows stay in use, so that health checks continue.
 
-use crate::agent::{Catalog, CatalogError, Changes, Part, Written, rows_hash};
+use crate::checks::{Catalog, CatalogError, Changes, Part, Written, rows_hash};
 use crate::clock::Clock;
 use crate::cluster::agent_entry::AgentIdentity;
 use crate::raft::NotCommitted;

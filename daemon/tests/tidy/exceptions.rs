@@ -11,7 +11,7 @@ pub(super) const WIDE_TYPES: &[(&str, usize)] = &[
     ("daemon/replication/src/metrics/raft.rs RaftMetrics", 31),
     ("daemon/replication/src/metrics/storage.rs StorageMetrics", 18),
     ("daemon/replication/src/raft/replica/status.rs Status", 16),
-    ("daemon/src/agent/definition/check.rs CheckFields", 28),
+    ("daemon/src/checks/definition/check.rs CheckFields", 28),
     ("daemon/src/backup/header.rs Header", 13),
     ("daemon/src/config/args.rs Args", 16),
     ("daemon/src/http/limits/mod.rs HttpLimits", 14),

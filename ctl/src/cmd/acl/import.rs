@@ -5,8 +5,9 @@ use super::{
     object::{Kind, METHOD, POLICY, ROLE, RULE, text},
 };
 use crate::{
-    Context, bearer,
+    bearer,
     client::{ApiRequest, Client},
+    context::Context,
     exit::Exit,
     server::Server,
 };

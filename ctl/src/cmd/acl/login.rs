@@ -1,6 +1,6 @@
 //! `konsulctl acl login`: exchanges the signed token of another issuer for an access token.
 
-use crate::{Context, client::ApiRequest, exit::Exit, file};
+use crate::{client::ApiRequest, context::Context, exit::Exit, file};
 use konsul_api::acl::{Login as Request, Token};
 use std::collections::BTreeMap;
 

@@ -8,8 +8,8 @@ mod refusals;
 mod token;
 
 use crate::{
-    Context,
     client::{ApiRequest, Client},
+    context::Context,
     exit::{Exit, usage},
     output::{self, yes_no},
     path::Path,

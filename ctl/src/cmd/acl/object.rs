@@ -1,8 +1,8 @@
 //! Policies, roles, auth methods and binding rules, in the form of Consul's API.
 
 use crate::{
-    Context,
     client::{ApiRequest, Client},
+    context::Context,
     exit::{Exit, usage},
     file,
     output::{self, Cell},

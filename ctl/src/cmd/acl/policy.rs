@@ -2,8 +2,8 @@
 
 use super::object::{Named, POLICY, text};
 use crate::{
-    Context,
     client::{ApiRequest, Client},
+    context::Context,
     exit::Exit,
     file,
 };

@@ -1,6 +1,6 @@
 //! `konsulctl acl refusals`: lists the rights that clients lacked, or prints rules that would grant them.
 
-use crate::{Context, client::ApiRequest, exit::Exit, output};
+use crate::{client::ApiRequest, context::Context, exit::Exit, output};
 use konsul_api::{acl::Refusal, headers};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

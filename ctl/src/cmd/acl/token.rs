@@ -2,8 +2,8 @@
 
 use super::policy;
 use crate::{
-    Context,
     client::ApiRequest,
+    context::Context,
     duration,
     exit::{Exit, usage},
     file, output,

@@ -5,9 +5,9 @@ use super::{
     plan::{Cluster, KnownRights, Step},
 };
 use crate::{
-    Context,
     client::{ApiRequest, ClientError},
     cmd::kv::{WRITTEN_MAX, Write, batches, send},
+    context::Context,
     path::Path,
 };
 use anyhow::{Context as _, bail};

@@ -6,8 +6,8 @@ mod plan;
 
 use super::kv::{time, writer};
 use crate::{
-    Context,
     client::ClientError,
+    context::Context,
     difference::difference,
     exit::{Exit, Stopped, unmet, usage},
     output::{ReaderGone, counted, shortened},

@@ -2,7 +2,7 @@
 
 use super::{acked, data::Mode, link::Link};
 use crate::{
-    Context,
+    context::Context,
     exit::Exit,
     output::{self, Word},
     server::Server,

@@ -5,7 +5,7 @@ use super::{
     drive::{self, Plan},
     load::{self, Via},
 };
-use crate::{Context, client::ClientError, path::Path};
+use crate::{client::ClientError, context::Context, path::Path};
 use indicatif::ProgressBar;
 
 /// Number of clients that remove keys.

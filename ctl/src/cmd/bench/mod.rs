@@ -15,8 +15,8 @@ mod work;
 
 use super::leaderless;
 use crate::{
-    Context,
     client::{ApiRequest, ClientError},
+    context::Context,
     duration,
     exit::Exit,
     interrupt,

@@ -2,7 +2,7 @@
 
 use super::{Watched, decoded, printed, status_cell};
 use crate::{
-    Context,
+    context::Context,
     exit::Exit,
     feed::Body,
     output::{self, Word},

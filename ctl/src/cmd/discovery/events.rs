@@ -1,7 +1,7 @@
 //! `konsulctl events`: events that clients send to each other.
 
 use super::{Watched, decoded};
-use crate::{Context, client::ApiRequest, exit::Exit, feed::Body, output, path::Path};
+use crate::{client::ApiRequest, context::Context, exit::Exit, feed::Body, output, path::Path};
 use konsul_api::{event::Event, text};
 
 /// `konsulctl events`.

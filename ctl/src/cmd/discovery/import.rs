@@ -4,8 +4,9 @@
 //! entries. If a host has moved and registers its services in this cluster, the import no longer changes it.
 
 use crate::{
-    Context, bearer,
+    bearer,
     client::{ApiRequest, Client},
+    context::Context,
     exit::{Exit, usage},
     interrupt,
     path::Path,

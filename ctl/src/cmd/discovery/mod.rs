@@ -8,7 +8,7 @@ pub(crate) mod registration;
 pub(crate) mod services;
 
 use crate::{
-    Context,
+    context::Context,
     exit::Exit,
     feed::{Body, Feed, decoded},
     interrupt,

@@ -2,8 +2,8 @@
 
 use super::{Watched, checks, decoded, place, status_cell, worst};
 use crate::{
-    Context,
     client::ApiRequest,
+    context::Context,
     exit::Exit,
     feed::Body,
     output::{self, Cell, Word},

@@ -2,8 +2,8 @@
 
 use super::import::{self, Import};
 use crate::{
-    Context,
     client::{Answer, ApiRequest},
+    context::Context,
     exit::{Exit, usage},
     file,
     path::Path,

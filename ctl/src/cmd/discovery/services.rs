@@ -3,7 +3,7 @@
 use super::registration::{self, Registration};
 use super::{Watched, decoded, place, printed, status_cell, trouble_cell, worst};
 use crate::{
-    Context,
+    context::Context,
     exit::Exit,
     feed::Body,
     output::{self, Cell},

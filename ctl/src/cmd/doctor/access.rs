@@ -2,7 +2,7 @@
 
 use super::finding::{Finding, ok, warning};
 use super::settings::Settings;
-use crate::Context;
+use crate::context::Context;
 use konsul_api::acl::{Administration, Mode, ModeAnswer, Refusal};
 use konsul_api::join_token::{JoinTokenInfo, JoinTokenState};
 use std::net::SocketAddr;

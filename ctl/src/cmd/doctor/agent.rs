@@ -1,7 +1,7 @@
 //! Asks which kind of node answers, and whether a host without a server reaches one.
 
 use super::finding::{Finding, ok, problem};
-use crate::{Context, client::ClientError, cmd::node::health};
+use crate::{client::ClientError, cmd::node::health, context::Context};
 
 const CHECK: &str = "server";
 

@@ -2,8 +2,8 @@
 
 use super::finding::{AS_ROOT, Finding, ok, unknown, warning};
 use crate::{
-    Context,
     cmd::snapshot::{DEFAULT_PLACE, Span, is_nearly_full, span_in},
+    context::Context,
     duration::now_ms,
     file::{setting, text_file},
     output,

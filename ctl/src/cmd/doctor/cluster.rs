@@ -4,9 +4,9 @@
 use super::finding::{AS_ROOT, Finding, ok, problem, unknown, warning};
 use super::settings::{Settings, installed_version};
 use crate::{
-    Context,
     client::{ApiRequest, Client, ClientError},
     cmd::leaderless,
+    context::Context,
     server::{self, Server},
 };
 use futures_util::future;

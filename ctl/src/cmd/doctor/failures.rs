@@ -1,7 +1,7 @@
 //! Asks the cluster what fails now. The node judges it, for all who ask: see `GET /v1/cluster/problems`.
 
 use super::finding::{AS_ROOT, Finding, Verdict, ok, unknown, warning};
-use crate::{Context, output::with_age, path::Path};
+use crate::{context::Context, output::with_age, path::Path};
 use konsul_api::{
     problems::{Problem, ProblemKind, Problems},
     time::rfc3339,

@@ -14,7 +14,7 @@ mod net;
 mod notifications;
 mod settings;
 
-use crate::{Context, duration::now_ms, exit::Exit, file::SERVICE_SETTINGS, output};
+use crate::{context::Context, duration::now_ms, exit::Exit, file::SERVICE_SETTINGS, output};
 use agent::Node;
 use finding::{Finding, Verdict};
 use host::Process;

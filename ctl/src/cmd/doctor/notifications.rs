@@ -2,8 +2,8 @@
 
 use super::finding::{Finding, ok, problem, warning};
 use crate::{
-    Context,
     cmd::notify::{Condition, condition},
+    context::Context,
     duration::now_ms,
     output::{self, counted},
 };

@@ -1,8 +1,8 @@
 //! `konsulctl client`: programs that receive signed tokens of a tenant.
 
 use crate::{
-    Context,
     client::ApiRequest,
+    context::Context,
     exit::{Exit, usage},
     output,
     path::Path,

@@ -1,6 +1,6 @@
 //! `konsulctl tenant`: issuers of signed tokens.
 
-use crate::{Context, client::ApiRequest, duration, exit::Exit, output, path::Path};
+use crate::{client::ApiRequest, context::Context, duration, exit::Exit, output, path::Path};
 use konsul_api::identity::{Deleted, KeyStage, RotationRequest, Tenant, TenantRequest};
 use std::time::Duration;
 

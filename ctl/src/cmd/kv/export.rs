@@ -7,7 +7,7 @@ use super::{
     key::{Key, note_if_unusual},
 };
 use crate::{
-    Context,
+    context::Context,
     exit::Exit,
     file::{Destination, Stream, WholeFile},
     output::Output,

@@ -2,8 +2,8 @@
 
 use super::{history::no_change, key::Key};
 use crate::{
-    Context,
     client::ApiRequest,
+    context::Context,
     exit::{Exit, usage},
     path::Path,
 };

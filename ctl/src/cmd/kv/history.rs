@@ -2,7 +2,7 @@
 
 use super::{key::Key, shown};
 use crate::{
-    Context,
+    context::Context,
     duration::now_ms,
     exit::Exit,
     output::{self, Word},

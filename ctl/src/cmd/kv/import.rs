@@ -9,7 +9,7 @@ use super::{
     writes::{Reply, Write, batches, request},
 };
 use crate::{
-    Context,
+    context::Context,
     exit::{Exit, usage},
     file::shown,
     interrupt,

@@ -1,6 +1,6 @@
 //! Keys: how the command line names them, and how they are printed.
 
-use crate::{Context, exit::usage, path};
+use crate::{context::Context, exit::usage, path};
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use konsul_api::text;
 use std::{

@@ -9,7 +9,7 @@ use super::{
     found,
     key::{Key, for_reader, note_if_unusual},
 };
-use crate::{Context, exit::Exit, path::Path};
+use crate::{context::Context, exit::Exit, path::Path};
 use anyhow::Context as _;
 use konsul_api::text;
 use std::collections::BTreeSet;

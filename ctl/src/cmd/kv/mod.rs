@@ -14,8 +14,8 @@ mod watch;
 mod writes;
 
 use crate::{
-    Context,
     client::{Answer, ApiRequest},
+    context::Context,
     exit::{Exit, usage},
     file, output,
     path::Path,

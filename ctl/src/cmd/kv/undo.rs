@@ -8,7 +8,7 @@ use super::{
     key::Key,
     writes::{WRITTEN_MAX, Write, batches, send},
 };
-use crate::{Context, difference::difference, exit::Exit, output::counted, path::Path, prompt};
+use crate::{context::Context, difference::difference, exit::Exit, output::counted, path::Path, prompt};
 use anyhow::{Context as _, bail};
 use konsul_api::{
     audit::AuditRow,

@@ -2,8 +2,8 @@
 
 use super::{forget::history, key::Key};
 use crate::{
-    Context,
     client::{ApiRequest, ClientError},
+    context::Context,
     path::Path,
     prompt,
 };

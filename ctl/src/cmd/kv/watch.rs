@@ -9,8 +9,8 @@ use super::{
     shown,
 };
 use crate::{
-    Context,
     client::is_transient,
+    context::Context,
     exit::Exit,
     feed::{self, PAUSE_MIN, WAIT, decoded},
     interrupt,

@@ -1,7 +1,7 @@
 //! Writes many keys with few requests. A write can depend on the last change of its key.
 
 use super::undoable::reason;
-use crate::{Context, client::ApiRequest, path::Path};
+use crate::{client::ApiRequest, context::Context, path::Path};
 use anyhow::bail;
 use hyper::StatusCode;
 use konsul_api::batch::{BatchAnswer, BatchOp, BatchRequest};

@@ -7,8 +7,8 @@ mod child;
 mod session;
 
 use crate::{
-    Context,
     child::Ended,
+    context::Context,
     duration,
     exit::{Exit, Stopped, unmet, usage},
     interrupt::Stop,

@@ -1,8 +1,8 @@
 //! The session that holds the lock, and the operations on the lock.
 
 use crate::{
-    Context,
     client::{ApiRequest, Client, ClientError, is_transient},
+    context::Context,
     duration,
     feed::{self, decoded},
     path::Path,

@@ -13,7 +13,7 @@ mod record;
 mod settings;
 
 use crate::{
-    Context,
+    context::Context,
     duration::now_ms,
     exit::{Exit, unmet},
     file::SERVICE_SETTINGS,

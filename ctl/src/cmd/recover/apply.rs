@@ -5,7 +5,7 @@ use super::{
     plan::in_words,
 };
 use crate::{
-    Context,
+    context::Context,
     exit::{Exit, unmet},
     prompt,
 };

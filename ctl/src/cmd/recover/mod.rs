@@ -9,7 +9,7 @@ mod rejoin;
 mod run;
 mod service;
 
-use crate::{Context, exit::Exit, output};
+use crate::{context::Context, exit::Exit, output};
 use konsul_api::recover::StoppedNode;
 use node::Node;
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
 //! `konsulctl recover rejoin`: lets a member that its cluster has left behind join it again.
 
 use super::{node::Node, service::Service};
-use crate::{Context, cmd::cluster::read_token, exit::Exit};
+use crate::{cmd::cluster::read_token, context::Context, exit::Exit};
 use konsul_api::token::Token;
 use std::path::PathBuf;
 

@@ -2,7 +2,7 @@
 
 use super::{apply::recovered, node::Node, plan, service::Service};
 use crate::{
-    Context,
+    context::Context,
     exit::{Exit, is_unmet, unmet},
 };
 use konsul_api::recover::{RecoverPlan, StoppedNode};

@@ -2,8 +2,8 @@
 
 use super::node::Node;
 use crate::{
-    Context,
     cmd::node::health,
+    context::Context,
     exit::{Exit, Stopped, is_unmet, unmet},
     output::Output,
 };

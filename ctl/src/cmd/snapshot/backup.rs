@@ -9,8 +9,8 @@ use super::{
     verify::{self, Verify},
 };
 use crate::{
-    Context,
     cmd::precondition,
+    context::Context,
     exit::{Exit, usage},
 };
 use anyhow::{Context as _, anyhow};

@@ -4,7 +4,7 @@
 
 use super::{age, location::Location};
 use crate::{
-    Context,
+    context::Context,
     exit::Exit,
     output::{self, Cell, Output},
 };

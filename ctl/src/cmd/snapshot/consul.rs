@@ -4,8 +4,8 @@
 
 use super::age::Readable;
 use crate::{
-    Context,
     checksum::Checksum,
+    context::Context,
     exit::{Exit, Stopped},
     output,
 };

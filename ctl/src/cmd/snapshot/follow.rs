@@ -9,7 +9,7 @@ use super::{
     log_retention::{self, Bounds},
     save, scheduled_node,
 };
-use crate::{Context, duration, exit::Exit, file::Scratch, interrupt::Stop};
+use crate::{context::Context, duration, exit::Exit, file::Scratch, interrupt::Stop};
 use anyhow::Context as _;
 use konsul_api::archive::SegmentFacts;
 use konsul_api::cluster::ClusterStatus;

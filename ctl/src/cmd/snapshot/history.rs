@@ -8,8 +8,8 @@ use super::{
     when,
 };
 use crate::{
-    Context,
     cmd::{kv, precondition},
+    context::Context,
     exit::{Exit, unmet, usage},
     output,
 };

@@ -1,7 +1,7 @@
 //! Places of archives: a path on this host, or a bucket of an object store.
 
 use super::age::Readable;
-use crate::Context;
+use crate::context::Context;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use std::pin::pin;
 use std::{

@@ -1,6 +1,6 @@
 //! Requests log segments from a node.
 
-use crate::{Context, client::ApiRequest, duration, exit::unmet, file::Scratch, path::Path};
+use crate::{client::ApiRequest, context::Context, duration, exit::unmet, file::Scratch, path::Path};
 use anyhow::Context as _;
 use konsul_api::archive::{SEGMENT, SegmentFacts};
 use std::time::Duration;

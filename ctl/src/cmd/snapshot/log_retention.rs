@@ -7,7 +7,7 @@ use super::{
     location::Location,
     prune,
 };
-use crate::{Context, duration::now_ms, output::Output};
+use crate::{context::Context, duration::now_ms, output::Output};
 use anyhow::{Context as _, bail};
 use rustix::fs::statvfs;
 use std::path::Path;

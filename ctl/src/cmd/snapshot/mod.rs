@@ -35,7 +35,7 @@ pub(crate) use log_retention::is_nearly_full;
 pub(crate) use restore::{How as RestoreHow, Restore};
 pub(crate) use save::Save;
 
-use crate::{Context, exit::Exit, output};
+use crate::{context::Context, exit::Exit, output};
 use age::Readable;
 use format::Format;
 use konsul_api::archive::ArchiveFacts;

@@ -11,7 +11,7 @@ use super::{
     report, when,
 };
 use crate::{
-    Context,
+    context::Context,
     duration::now_ms,
     exit::{Exit, Stopped, unmet},
     file::Scratch,

@@ -7,7 +7,7 @@ use super::{
     scheduled_node,
 };
 use crate::{
-    Context,
+    context::Context,
     exit::{Exit, usage},
     file,
     output::{self, Output},

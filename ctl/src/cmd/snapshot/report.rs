@@ -1,6 +1,6 @@
 //! Reports backups to the cluster, and reads these reports.
 
-use crate::{Context, client::ApiRequest, duration::now_ms, exit::Exit, output};
+use crate::{client::ApiRequest, context::Context, duration::now_ms, exit::Exit, output};
 use anyhow::Context as _;
 use konsul_api::archive::{BackupDone, BackupKind, BackupReport, BackupStatus};
 

@@ -7,8 +7,8 @@ use super::{
     save::leaderless,
 };
 use crate::{
-    Context,
     client::{Answer, ApiRequest, ClientError},
+    context::Context,
     exit::{Exit, Stopped, unmet, usage},
     path, prompt,
 };

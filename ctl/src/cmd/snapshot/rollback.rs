@@ -7,8 +7,8 @@ use super::{
     scheduled_node::Outcome,
 };
 use crate::{
-    Context,
     cmd::{compare, precondition},
+    context::Context,
     exit::{Exit, Stopped, unmet},
 };
 use anyhow::anyhow;

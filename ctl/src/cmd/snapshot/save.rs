@@ -11,9 +11,9 @@ use super::{
     verify,
 };
 use crate::{
-    Context,
     checksum::Checksum,
     client::{Answer, ApiRequest, ClientError},
+    context::Context,
     exit::{Exit, Stopped, usage},
     path,
 };

@@ -6,7 +6,7 @@ use super::{
     report,
 };
 use crate::{
-    Context,
+    context::Context,
     exit::{Exit, Stopped},
 };
 use konsul_api::cluster::ClusterStatus;

@@ -10,7 +10,7 @@ use super::{
     scheduled_node::{self, Outcome},
 };
 use crate::{
-    Context,
+    context::Context,
     exit::{Exit, unmet},
 };
 use anyhow::Context as _;

@@ -9,8 +9,8 @@ mod progress_file;
 mod run;
 
 use crate::{
-    Context,
     client::ApiRequest,
+    context::Context,
     exit::Exit,
     output::{self, yes_no},
 };

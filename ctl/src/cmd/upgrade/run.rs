@@ -9,7 +9,8 @@ use super::{
     progress_file::{self, ProgressFile},
 };
 use crate::{
-    Context, duration,
+    context::Context,
+    duration,
     exit::{Exit, Stopped},
     interrupt::Stop,
     prompt,

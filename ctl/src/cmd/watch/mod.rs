@@ -6,9 +6,9 @@
 mod handler;
 
 use crate::{
-    Context,
     child::Ended,
     cmd::discovery::{checks, services},
+    context::Context,
     duration,
     exit::Exit,
     feed::{Body, Feed, decoded},

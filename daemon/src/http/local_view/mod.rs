@@ -4,10 +4,10 @@ pub(crate) mod members;
 pub(crate) mod rights;
 
 use crate::acl::Guard;
-use crate::http::catalog::own_node;
-use crate::http::cluster::membership;
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::ApiError;
+use crate::http::routes::catalog::own_node;
+use crate::http::routes::cluster::membership;
 use crate::http::servers::{AgentContext, Answer, HostChange, Servers, Sought};
 use crate::raft::{MembershipOp, MembershipRequest};
 use konsul_api::agent::{AgentMember, AgentSelf};

@@ -1,10 +1,10 @@
 //! The rights that a client needs to change services and checks of this host.
 
 use crate::acl::Guard;
-use crate::agent::{CheckDefinition, Probe, ServiceDefinition};
-use crate::http::catalog::rights::{self, Registered};
+use crate::checks::{CheckDefinition, Probe, ServiceDefinition};
 use crate::http::change::Change;
 use crate::http::protocol::error::ApiError;
+use crate::http::routes::catalog::rights::{self, Registered};
 use crate::http::servers::HostChange;
 use konsul_state::{Level, Resource};
 

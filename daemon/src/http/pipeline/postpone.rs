@@ -2,17 +2,17 @@
 //! made as soon as a server answers.
 
 use crate::acl::Caller;
-use crate::http::agent::change;
 use crate::http::change::Change;
 use crate::http::context::{AgentNode, ApiRequest};
-use crate::http::pending::{NotStored, PendingChange};
 use crate::http::protocol::client::{Client, Process};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, name};
 use crate::http::protocol::query::{QueryString, ReadOptions};
 use crate::http::protocol::upload::Upload;
-use crate::http::relay::has_leader;
+use crate::http::proxy::pending::{NotStored, PendingChange};
+use crate::http::proxy::relay::has_leader;
 use crate::http::rights;
+use crate::http::routes::agent::change;
 use crate::http::servers::HostChange;
 use crate::telemetry::chain;
 use crate::upstream;

@@ -4,7 +4,7 @@
 //! exactly Consul's texts (recorded pairs in `tests/wire`). Konsul's own endpoints return JSON and accurate status codes.
 
 use crate::acl::{AccessError, Denied, Missing};
-use crate::agent::CatalogError;
+use crate::checks::CatalogError;
 use crate::go_format::object::Wrong;
 use crate::http::limits::MemoryFull;
 use crate::http::protocol::body::Body;

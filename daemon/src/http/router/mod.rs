@@ -7,7 +7,7 @@ mod openapi;
 mod tests;
 
 use crate::http::route::{Acl, Errors, Handler, Method, Reads, Route, RouteBuilder};
-use crate::http::{
+use crate::http::routes::{
     acl, agent, agent_host, catalog, cluster, coordinate, event, health, identity, issuer, kv, operator, overview,
     prepared_query, probes, problems, prometheus, session, snapshot, status, txn, ui,
 };

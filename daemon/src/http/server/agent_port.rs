@@ -2,7 +2,7 @@
 
 use super::tls_port::serve_stream;
 use super::{Backend, Server};
-use crate::agent::subscribe;
+use crate::checks::subscribe;
 use crate::clock::places::Places;
 use crate::http::agent_contacts::CONNECTIONS_PER_HOST_MAX;
 use crate::http::context::Context;

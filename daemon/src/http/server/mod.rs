@@ -13,7 +13,7 @@ mod wire;
 
 pub use admin_socket::{AdminSocketError, bind as bind_admin_socket};
 
-use crate::agent::Agent;
+use crate::checks::HostChecks;
 use crate::http::config::{AgentParts, Cluster, Host, WaitingNode};
 use crate::http::context::{AgentNode, Context, NodeState};
 use crate::http::limits::LiveLimits;
@@ -82,7 +82,7 @@ pub struct TlsPort {
 
 /// The message that makes the server of a node without a cluster that of a member.
 pub struct Joined {
-    pub agent: Agent,
+    pub agent: HostChecks,
     pub cluster: Cluster,
     /// Receives a message as soon as the server answers every request as a member of the cluster.
     pub serving: oneshot::Sender<()>,
@@ -219,7 +219,7 @@ impl Server {
     }
 
     /// Answers every route from now on.
-    fn begin(&self, agent: Agent, cluster: Cluster, work: TaskTracker) {
+    fn begin(&self, agent: HostChecks, cluster: Cluster, work: TaskTracker) {
         let Backend::Node { waiting, context } = &self.backend else { return };
         let host = waiting.host.clone();
         host.metrics.belong_to(cluster.consensus.identity().cluster_id);

@@ -4,7 +4,7 @@
 //! with the bytes that were already read, and stays there. If a probe is not a plain read, because its client uses HTTP/1.0 or closes the
 //! connection afterwards, the HTTP library answers it on this thread.
 
-use crate::http::probes;
+use crate::http::routes::probes;
 use std::io;
 use std::thread;
 use tokio::runtime::{Builder, Handle};

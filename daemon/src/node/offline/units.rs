@@ -3,7 +3,7 @@
 //! systemd runs `konsul-generator` at boot and at each `daemon-reload`, and that runs this. It never fails: with an invalid configuration
 //! the units stay as they were shipped, and `systemctl cat konsul` shows the reason.
 
-use crate::agent::ScriptChecks;
+use crate::checks::ScriptChecks;
 use crate::config::{Args, Config, is_ipv6_only};
 use crate::systemd::is_enabled;
 use crate::telemetry::{self, chain};

@@ -1,6 +1,6 @@
 //! Files with the data that a slow client has not read yet, so that the client does not hold a view of the state.
 
-use crate::http::work_file::unnamed_file;
+use crate::durable::unnamed_file;
 use konsul_api::number::to_u64;
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};

@@ -1,0 +1,28 @@
+//! The environment that every command uses.
+
+use crate::{
+    client::{ApiRequest, Client},
+    exit::Exit,
+    output::Output,
+};
+use serde::{Serialize, de::DeserializeOwned};
+use std::cell::Cell;
+
+pub(crate) struct Context {
+    pub(crate) client: Client,
+    pub(crate) output: Output,
+    /// Whether the command has already printed which nodes answer.
+    pub(crate) has_told_of_nodes: Cell<bool>,
+}
+
+impl Context {
+    /// Sends a request and prints the answer: as JSON if requested, otherwise as the text that `text` returns.
+    pub(crate) async fn show<T: DeserializeOwned + Serialize>(
+        &self,
+        request: &ApiRequest,
+        text: impl FnOnce(&T) -> String,
+    ) -> anyhow::Result<Exit> {
+        let answer: T = self.client.json(request).await?;
+        self.output.result(&answer, || text(&answer))
+    }
+}

@@ -1,0 +1,330 @@
+//! Files with definitions, in JSON, TOML or HCL. Each is converted to one JSON document that remembers where its values stand in
+//! the file.
+
+use super::check::CheckAlone;
+use super::service::ServiceFields;
+use super::{CheckDefinition, Located, ServiceDefinition, Wrong, hcl};
+use crate::go_format::object::{self, Members, Names, Object};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+/// Everything that one file defines.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Document {
+    /// Services with their checks.
+    pub(crate) services: Vec<ServiceDefinition>,
+    /// Checks of the host, or of services that are defined elsewhere.
+    pub(crate) checks: Vec<CheckDefinition>,
+}
+
+/// A file that cannot be parsed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{why}")]
+pub(crate) struct Unreadable {
+    /// The line of the mistake, counted from 1.
+    pub(crate) line: usize,
+    pub(crate) why: String,
+}
+
+impl Document {
+    /// Parses a file by its extension: `json`, `toml` or `hcl`. Returns `None` for any other extension.
+    pub(crate) fn parse(extension: &str, text: &str) -> Option<Result<Document, Unreadable>> {
+        let converted = match extension {
+            "json" | "toml" | "hcl" if text.trim().is_empty() => return Some(Ok(Document::default())),
+            "json" => of_json(text),
+            "toml" => of_toml(text),
+            // Programs that write HCL often write JSON, which Consul accepts in these files as well.
+            "hcl" if text.trim_start().starts_with('{') => of_json(text),
+            "hcl" => of_hcl(text),
+            _other => return None,
+        };
+        Some(converted.and_then(|converted| {
+            read(&converted.json).map_err(|wrong| {
+                let line = converted.line(text, wrong.offset(&converted.json));
+                Unreadable { line, why: explained(&wrong) }
+            })
+        }))
+    }
+}
+
+/// The members of a file.
+#[derive(Debug, Default)]
+struct File<'j> {
+    services: [Vec<Located<'j, ServiceFields<'j>>>; 2],
+    checks: [Vec<Located<'j, CheckAlone>>; 2],
+}
+
+impl<'j> Object<'j> for File<'j> {
+    const NAME: &'static str = "File";
+
+    fn members(&mut self, list: &mut Members<'j>) {
+        let File { services: [service, services], checks: [check, checks] } = self;
+        list.member("Service", service, "A service.");
+        list.member("Services", services, "Several services.");
+        list.member("Check", check, "A check.");
+        list.member("Checks", checks, "Several checks.");
+    }
+}
+
+/// Explains an unknown field: settings of the node do not belong in these files.
+const SETTINGS: &str = "this file can only define services and checks; settings of the node belong into konsul.toml";
+
+fn read(json: &[u8]) -> Result<Document, Wrong> {
+    let file: File<'_> = object::read_as(json, Names::File)?;
+    let services = file.services.into_iter().flatten().map(|service| ServiceDefinition::checked(service, true));
+    let checks = file.checks.into_iter().flatten().map(CheckDefinition::alone);
+    Ok(Document { services: services.collect::<Result<_, _>>()?, checks: checks.collect::<Result<_, _>>()? })
+}
+
+/// Returns the message for a mistake in a file.
+fn explained(wrong: &Wrong) -> String {
+    let why = wrong.in_words();
+    // Files for Consul may also contain settings of its agent.
+    if wrong.is_unknown_member_of(File::NAME) { format!("{why}; {SETTINGS}") } else { why }
+}
+
+/// A file that was converted to JSON.
+#[derive(Debug, Default)]
+struct Converted {
+    json: Vec<u8>,
+    /// Pairs of (offset in the JSON, offset in the file), one for each value. The offsets in the JSON ascend.
+    places: Vec<(usize, usize)>,
+}
+
+impl Converted {
+    /// Returns the line of the file from which this part of the JSON comes.
+    fn line(&self, text: &str, at: usize) -> usize {
+        let behind = self.places.partition_point(|(json, _)| *json <= at);
+        let offset = behind.checked_sub(1).map_or(0, |last| self.places[last].1);
+        line_of(text, offset)
+    }
+
+    fn place(&mut self, span: Option<Range<usize>>) {
+        self.places.push((self.json.len(), span.map_or(0, |span| span.start)));
+    }
+
+    fn scalar(&mut self, value: &(impl serde::Serialize + ?Sized)) {
+        serde_json::to_writer(&mut self.json, value).expect("a Vec takes everything");
+    }
+
+    /// Writes items in brackets: `[…]` or `{…}`.
+    fn enclosed<T>(
+        &mut self,
+        brackets: [u8; 2],
+        items: impl IntoIterator<Item = T>,
+        mut write: impl FnMut(&mut Converted, T) -> Result<(), Unreadable>,
+    ) -> Result<(), Unreadable> {
+        self.json.push(brackets[0]);
+        for (at, item) in items.into_iter().enumerate() {
+            if at > 0 {
+                self.json.push(b',');
+            }
+            write(self, item)?;
+        }
+        self.json.push(brackets[1]);
+        Ok(())
+    }
+
+    fn name(&mut self, name: &str) {
+        self.scalar(name);
+        self.json.push(b':');
+    }
+}
+
+fn line_of(text: &str, offset: usize) -> usize {
+    1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count()
+}
+
+fn of_json(text: &str) -> Result<Converted, Unreadable> {
+    // These messages name a line; Go's messages do not.
+    if let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text) {
+        let why = error.to_string();
+        let why = why.split(" at line ").next().unwrap_or_default();
+        return Err(Unreadable { line: error.line().max(1), why: format!("not valid JSON: {why}") });
+    }
+    let line_starts = text.bytes().enumerate().filter(|(_, byte)| *byte == b'\n').map(|(at, _)| at + 1);
+    let places = std::iter::once(0).chain(line_starts).map(|at| (at, at)).collect();
+    Ok(Converted { json: text.as_bytes().to_vec(), places })
+}
+
+fn of_toml(text: &str) -> Result<Converted, Unreadable> {
+    let document = DeTable::parse(text).map_err(|error| Unreadable {
+        line: line_of(text, error.span().map_or(0, |span| span.start)),
+        why: format!("not valid TOML: {}", error.message().replace('\n', "; ")),
+    })?;
+    let mut to = Converted::default();
+    toml_table(&mut to, document.get_ref())?;
+    Ok(to)
+}
+
+fn toml_table(to: &mut Converted, table: &DeTable<'_>) -> Result<(), Unreadable> {
+    to.enclosed(*b"{}", table, |to, (name, value)| {
+        to.name(name.get_ref());
+        toml_value(to, value)
+    })
+}
+
+fn toml_value(to: &mut Converted, value: &Spanned<DeValue<'_>>) -> Result<(), Unreadable> {
+    to.place(Some(value.span()));
+    match value.get_ref() {
+        DeValue::String(text) => to.scalar(text.as_ref()),
+        DeValue::Boolean(flag) => to.scalar(flag),
+        // A number that does not fit into 64 bits stays a string, which numeric fields reject.
+        DeValue::Integer(number) => match i64::from_str_radix(number.as_str(), number.radix()) {
+            Ok(number) => to.scalar(&number),
+            Err(_too_large) => to.scalar(&number.to_string()),
+        },
+        DeValue::Float(number) => to.scalar(&number.to_string()),
+        DeValue::Datetime(date) => to.scalar(&date.to_string()),
+        DeValue::Array(items) => return to.enclosed(*b"[]", items.iter(), toml_value),
+        DeValue::Table(table) => return toml_table(to, table),
+    }
+    Ok(())
+}
+
+fn of_hcl(text: &str) -> Result<Converted, Unreadable> {
+    let members = hcl::parse(text).map_err(|hcl::Mistake { at, why }| Unreadable {
+        line: line_of(text, at),
+        why: format!("not valid HCL: {why}"),
+    })?;
+    let mut to = Converted::default();
+    hcl_object(&mut to, &members)?;
+    Ok(to)
+}
+
+/// Writes an object. Blocks with the same name become a list. If other values share a name, the last one counts.
+fn hcl_object(to: &mut Converted, members: &[(String, hcl::Value)]) -> Result<(), Unreadable> {
+    let mut named: BTreeMap<&str, Vec<&hcl::Value>> = BTreeMap::new();
+    for (name, value) in members {
+        named.entry(name).or_default().push(value);
+    }
+    to.enclosed(*b"{}", named, |to, (name, values)| {
+        to.name(name);
+        let are_blocks = values.iter().all(|value| matches!(value.kind, hcl::Kind::Object(_)));
+        match values.as_slice() {
+            [.., last] if values.len() == 1 || !are_blocks => hcl_value(to, last),
+            blocks => to.enclosed(*b"[]", blocks, |to, block| hcl_value(to, block)),
+        }
+    })
+}
+
+fn hcl_value(to: &mut Converted, value: &hcl::Value) -> Result<(), Unreadable> {
+    to.place(Some(value.at..value.at));
+    match &value.kind {
+        hcl::Kind::Null => to.json.extend_from_slice(b"null"),
+        hcl::Kind::Flag(flag) => to.scalar(flag),
+        hcl::Kind::Integer(number) => to.scalar(number),
+        hcl::Kind::Float(number) => to.scalar(number),
+        hcl::Kind::Text(text) => to.scalar(text),
+        hcl::Kind::List(elements) => return to.enclosed(*b"[]", elements, hcl_value),
+        hcl::Kind::Object(members) => return hcl_object(to, members),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::checks::Weights;
+
+    const JSON: &str = r#"{
+        "service": {"name": "web", "port": 80, "tags": ["a"], "check": {"http": "http://127.0.0.1/", "interval": "10s"}},
+        "checks": [{"id": "disk", "name": "disk", "ttl": "1m"}]
+    }"#;
+    const TOML: &str = "[service]\nname = \"web\"\nport = 80\ntags = [\"a\"]\n[service.check]\nhttp = \"http://127.0.0.1/\"\n\
+                        interval = \"10s\"\n[[checks]]\nid = \"disk\"\nname = \"disk\"\nttl = \"1m\"\n";
+    const HCL: &str = "service {\n  name = \"web\"\n  port = 80\n  tags = [\"a\"]\n  check {\n    http = \"http://127.0.0.1/\"\n    \
+                       interval = \"10s\"\n  }\n}\n# The disk.\ncheck {\n  id = \"disk\"\n  name = \"disk\"\n  ttl = \"1m\"\n}\n";
+
+    fn parse(extension: &str, text: &str) -> Result<Document, String> {
+        let parsed = Document::parse(extension, text).expect("a known format");
+        parsed.map_err(|error| format!("{}: {error}", error.line))
+    }
+
+    #[test]
+    fn the_three_formats_define_the_same() {
+        let expected = parse("json", JSON).unwrap();
+        assert_eq!((expected.services.len(), expected.checks.len()), (1, 1));
+        assert_eq!(expected.services[0].checks[0].id, "service:web");
+        assert_eq!(parse("toml", TOML).as_ref(), Ok(&expected));
+        assert_eq!(parse("hcl", HCL).as_ref(), Ok(&expected));
+        assert!(Document::parse("json~", JSON).is_none());
+    }
+
+    #[test]
+    fn several_services_are_a_list_or_several_blocks() {
+        let names = |extension, text| -> Vec<String> {
+            parse(extension, text).unwrap().services.into_iter().map(|service| service.name).collect()
+        };
+        assert_eq!(names("json", r#"{"services":[{"name":"a"},{"name":"b"}]}"#), ["a", "b"]);
+        assert_eq!(names("hcl", "service {\n name = \"a\"\n}\nservice {\n name = \"b\"\n}\n"), ["a", "b"]);
+        assert_eq!(names("toml", "[[services]]\nname = \"a\"\n[[services]]\nname = \"b\"\n"), ["a", "b"]);
+    }
+
+    #[test]
+    fn files_of_consul_mean_the_same_as_with_consul() {
+        let service = |extension: &str, text: &str| parse(extension, text).unwrap().services.remove(0);
+        let plain = service("hcl", "service {\n  name = \"a\"\n  port = 81\n  tags = [\"t\"]\n}\n");
+        for same in [
+            "service { name = \"a\" port = 81 tags = [\"t\"] }",
+            "service { name = \"a\", port = 81, tags = [\"t\",], }",
+            "\"service\" { \"name\" = \"a\" \"port\" = 0x51 \"tags\" = [\"t\"] }",
+            "service = { name = \"b\" name = \"a\" port = 81.0 tags = [\"t\"] }",
+            " {\"service\": {\"name\": \"a\", \"port\": 81, \"tags\": [\"t\"]}}",
+        ] {
+            assert_eq!(service("hcl", same), plain, "{same}");
+        }
+        let weights = |text: &str| service("hcl", &format!("service {{ name = \"a\" weights {{ {text} }} }}")).weights;
+        let pairs = ["", "passing = 7", "warning = 7", "passing = 7 warning = 0"].map(|text| {
+            let Weights { passing, warning } = weights(text);
+            (passing, warning)
+        });
+        assert_eq!(pairs, [(1, 1), (7, 1), (1, 7), (7, 0)]);
+        for (extension, empty) in [("json", ""), ("json", "null"), ("toml", "\n"), ("hcl", ""), ("hcl", "# nothing\n")]
+        {
+            assert_eq!(parse(extension, empty), Ok(Document::default()), "{extension}: {empty:?}");
+        }
+    }
+
+    #[test]
+    fn a_mistake_is_named_with_its_line() {
+        let table = [
+            ("json", "{\n\"service\": {\n\"name\": \"a\",\n\"prot\": 80}}", "4: unknown field `prot`"),
+            ("json", "{\n\"service\": {,}}", "2: not valid JSON: key must be a string"),
+            (
+                "json",
+                "{\n\"datacenter\": \"dc1\"}",
+                "2: unknown field `datacenter`; this file can only define services and checks; settings of the node \
+                 belong into konsul.toml",
+            ),
+            ("toml", "[service]\nname = \"a\"\nport = \"80\"\n", "3: `Port` is a text, and takes a number"),
+            (
+                "hcl",
+                "service {\n  name = \"a\"\n  check {\n    ttl = \"5\"\n  }\n}\n",
+                "4: time: missing unit in duration \"5\"",
+            ),
+            (
+                "hcl",
+                "service {\n  name = var.name\n}\n",
+                "2: not valid HCL: expressions are not supported; write the value itself",
+            ),
+            (
+                "hcl",
+                "service \"web\" {\n}\n",
+                "1: not valid HCL: a block `service` has no label; write the name as `name = …`",
+            ),
+            (
+                "hcl",
+                "check {\n  name = \"a\"\n  tcp = \"h:1\"\n}\n",
+                "1: Invalid check: Interval must be > 0 for Script, HTTP, or TCP checks",
+            ),
+        ];
+        for (extension, text, error) in table {
+            assert_eq!(parse(extension, text).unwrap_err(), error, "{text}");
+        }
+        assert!(parse("toml", "a = 1\nb = \n").unwrap_err().starts_with("2: not valid TOML: "));
+        assert!(parse("hcl", "service {\n  name\n}\n").unwrap_err().contains(": not valid HCL: "));
+    }
+}

@@ -1,0 +1,39 @@
+//! Rejects checks that can never pass. Their author learns of the mistake at once, not when a service is wrongly reported as dead.
+
+use super::{HttpProbe, Probe};
+use crate::checks::target::{Address, Url};
+use hyper::Method;
+use hyper::header::{HeaderName, HeaderValue};
+
+/// Returns the reason why the check can never pass, or `None`.
+pub(super) fn refusal(probe: &Probe) -> Option<String> {
+    match probe {
+        Probe::Http(probe) => refusal_of_request(probe),
+        Probe::Tcp { address, .. }
+        | Probe::Udp { address }
+        | Probe::Grpc { address, .. }
+        | Probe::H2Ping { address, .. } => Address::parse(address).err(),
+        Probe::Script { args } => {
+            args.first().filter(|program| program.is_empty()).map(|_| "Args contains no program".into())
+        }
+        Probe::Ttl(_) | Probe::Alias { .. } | Probe::Unit { .. } => None,
+    }
+}
+
+fn refusal_of_request(probe: &HttpProbe) -> Option<String> {
+    if let Err(why) = Url::parse(&probe.url) {
+        return Some(why);
+    }
+    if Method::from_bytes(probe.method.as_bytes()).is_err() {
+        return Some(format!("{:?} is not an HTTP method", probe.method));
+    }
+    let is_value = |value: &String| HeaderValue::from_bytes(value.trim().as_bytes()).is_ok();
+    let is_wrong = |(name, values): &(&String, &Vec<String>)| {
+        HeaderName::from_bytes(name.as_bytes()).is_err() || !values.iter().all(is_value)
+    };
+    probe
+        .header
+        .iter()
+        .find(is_wrong)
+        .map(|(name, _)| format!("{name:?} is not a valid HTTP header, or has an invalid value"))
+}

@@ -1,0 +1,455 @@
+//! Registers the services and checks of this host for clients and files, and runs the checks, on servers and agents alike. This module
+//! does not depend on HTTP or on Raft.
+//!
+//! The catalog is the only place where they are stored. After a restart the host reads its own rows there and continues. It
+//! accesses the catalog through a small interface ([`Catalog`]), so that a host that is not a member does the same over the network.
+
+mod alias;
+mod catalog;
+mod check_scheduler;
+mod check_state;
+mod counter;
+mod deadlines;
+mod definition;
+mod files;
+mod host_meta;
+mod probe;
+mod registrar;
+mod rows;
+mod runner;
+mod running_checks;
+mod target;
+
+pub use catalog::{
+    Catalog, CatalogError, Changes, Part, Written, rows_hash, subscribe, subscribe_to, subscribe_to_hosts,
+};
+pub use definition::{
+    CheckDefinition, HttpProbe, Job, Probe, ServiceDefinition, TaggedAddress, Thresholds, Tls, Weights, Wrong,
+};
+pub(crate) use definition::{Document, status_word};
+pub use files::{Definitions, Mistake};
+pub(crate) use rows::is_maintenance;
+
+use crate::metrics::AgentMetrics;
+use crate::shutdown::ReloadRequests;
+use check_scheduler::{CheckScheduler, Refresh};
+use check_state::{CheckState, Home};
+use deadlines::Deadlines;
+use files::lower;
+use konsul_api::number::to_u64;
+use konsul_api::sync::lock;
+use konsul_state::{
+    CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, Origin, Registration, Row, Service,
+};
+use probe::{Found, limited};
+use rows::{Jobs, Known, NODE_MAINTENANCE, SERVICE_MAINTENANCE, is_own, maintenance};
+use runner::ProbeResources;
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// Section `agent` of the configuration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AgentConfig {
+    /// The directory with definitions.
+    pub services_dir: PathBuf,
+    /// Which checks may run programs.
+    pub scripts: ScriptChecks,
+    /// Metadata of this host in the catalog.
+    pub host_meta: Vec<(String, String)>,
+}
+
+/// Which checks may run programs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum ScriptChecks {
+    /// No check.
+    #[default]
+    Off,
+    /// Checks that are defined in files of this host.
+    Files,
+    /// Every check: all clients that may write to the API can run programs on this host.
+    All,
+}
+
+/// An operation of the agent failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ChecksError {
+    #[error(transparent)]
+    Catalog(#[from] CatalogError),
+    #[error("read the rows of this host")]
+    Rows(#[from] DecodeError),
+    #[error("this host is not in the catalog yet; retry later")]
+    NoHost,
+    #[error("ServiceID {id:?} does not exist")]
+    NoService { id: String },
+    #[error("Unknown check ID {id:?}. Ensure that the check ID is passed, not the check name.")]
+    NoCheck { id: String },
+    #[error("{id:?} is reserved for this node as a member of the cluster; use another ID")]
+    OfCluster { id: String },
+    #[error("CheckID {id:?} does not have associated TTL")]
+    NoTtl { id: String },
+    #[error(
+        "Scripts are disabled on this agent; to enable them for files of this host, set agent.script_checks = \"files\", and for \
+         clients of the API too, \"all\""
+    )]
+    Scripts,
+}
+
+/// The agent of this host. It is cheap to clone.
+#[derive(Clone)]
+pub struct HostChecks {
+    shared: Arc<Shared>,
+}
+
+/// The host of an agent, and what the agent needs there.
+pub struct CheckedHost {
+    /// The catalog that stores its services and checks.
+    pub catalog: Arc<dyn Catalog>,
+    /// The name of the host in the catalog.
+    pub node: String,
+    /// How long a request waits until the host is registered.
+    pub hold: Duration,
+    pub reload: ReloadRequests,
+    /// The file with the deadlines of TTL checks.
+    pub deadlines: PathBuf,
+}
+
+struct Shared {
+    home: Home,
+    config: AgentConfig,
+    hold: Duration,
+    reload: ReloadRequests,
+    /// Checks that this host carries out, by id.
+    live: Mutex<HashMap<String, Arc<CheckState>>>,
+    refresh: mpsc::Sender<Refresh>,
+    /// `None`: the files have not been read yet.
+    definitions: watch::Sender<Option<Arc<Definitions>>>,
+    deadlines: Deadlines,
+    metrics: AgentMetrics,
+}
+
+/// The background task of an agent.
+pub struct ChecksTask {
+    agent: HostChecks,
+    keeper: CheckScheduler,
+    requests: mpsc::Receiver<Refresh>,
+}
+
+/// The maximum time between two reads of the catalog.
+const LOOK: Duration = Duration::from_secs(30);
+
+/// Capacity of the queue of requests to read the catalog. Further requests wait for a free place.
+const REQUESTS_MAX: usize = 64;
+
+impl ChecksTask {
+    /// Carries out the checks of this host until `stop`. The files are read in parallel, because there may be thousands.
+    pub async fn run(self, stop: CancellationToken) {
+        let ChecksTask { agent, keeper, requests } = self;
+        let reader = agent.clone();
+        let read = tokio::task::spawn_blocking(move || drop(reader.reload()));
+        let kept = stop.run_until_cancelled(agent.shared.deadlines.keep_written());
+        tokio::join!(keeper.run(requests, stop.clone()), kept, async { drop(read.await) });
+        agent.shared.deadlines.write().await;
+    }
+}
+
+impl HostChecks {
+    pub fn new(host: CheckedHost, config: AgentConfig, metrics: AgentMetrics) -> (HostChecks, ChecksTask) {
+        let CheckedHost { catalog, node, hold, reload, deadlines } = host;
+        let (refresh, requests) = mpsc::channel(REQUESTS_MAX);
+        let (definitions, _) = watch::channel(None);
+        let home = Home { catalog, node: node.into() };
+        let means = ProbeResources::new(home.clone(), metrics.clone());
+        let (live, deadlines) = (Mutex::default(), Deadlines::read(deadlines));
+        let shared = Shared { home, config, hold, reload, live, refresh, definitions, deadlines, metrics };
+        let agent = HostChecks { shared: Arc::new(shared) };
+        let keeper = CheckScheduler::new(agent.clone(), means, agent.shared.definitions.subscribe());
+        (agent.clone(), ChecksTask { agent, keeper, requests })
+    }
+
+    /// Reads the definitions in files again, and returns the mistakes in them. The catalog is updated shortly afterwards.
+    pub fn reload(&self) -> Vec<Mistake> {
+        let definitions = Definitions::read(&self.shared.config.services_dir);
+        let mistakes = definitions.mistakes.clone();
+        for mistake in &mistakes {
+            tracing::error!(%mistake, "a file with definitions is not valid and was ignored");
+        }
+        self.shared.metrics.wrong_files.set(to_u64(mistakes.len()));
+        self.shared.definitions.send_replace(Some(Arc::new(definitions)));
+        mistakes
+    }
+
+    /// Requests the same reload as SIGHUP. The error has one line for each mistake.
+    pub async fn request_reload(&self) -> Result<(), String> {
+        self.shared.reload.request().await
+    }
+
+    fn all_live(&self) -> MutexGuard<'_, HashMap<String, Arc<CheckState>>> {
+        lock(&self.shared.live)
+    }
+
+    fn live(&self, id: &str) -> Option<Arc<CheckState>> {
+        self.all_live().get(id).cloned()
+    }
+
+    /// Returns the deadline of a TTL check that starts now.
+    fn ttl_end(&self, id: &str, ttl: Duration, is_new: bool) -> Instant {
+        if is_new {
+            self.shared.deadlines.extend(id, ttl);
+        }
+        self.shared.deadlines.end(id, ttl)
+    }
+
+    /// Returns when the checks that the catalog has now are running. `part`: what has changed; `None`: anything.
+    async fn refresh(&self, part: Option<Part>) {
+        let (done, looked) = oneshot::channel();
+        // Both calls fail only if the node is stopping.
+        if self.shared.refresh.send(Refresh { part, done }).await.is_ok() {
+            drop(looked.await);
+        }
+    }
+
+    /// Returns this host with everything on it, including rows that other clients wrote to the catalog.
+    async fn host(&self) -> Result<HostRows, ChecksError> {
+        Ok(self.shared.home.catalog.host(&self.shared.home.node).await?)
+    }
+
+    /// Returns this host with some of its services and checks.
+    async fn part(&self, part: &Part) -> Result<HostRows, ChecksError> {
+        Ok(self.shared.home.catalog.part(&self.shared.home.node, part).await?)
+    }
+
+    /// Returns everything that is registered with this agent.
+    pub async fn own(&self) -> Result<OwnRows, ChecksError> {
+        self.with_newest(self.host().await?)
+    }
+
+    /// Returns one service of this agent with its checks and those of the host.
+    pub async fn own_service(&self, id: &str) -> Result<OwnRows, ChecksError> {
+        self.with_newest(self.part(&Part::health(id)).await?)
+    }
+
+    fn with_newest(&self, host: HostRows) -> Result<OwnRows, ChecksError> {
+        let live = self.all_live();
+        let newest = |row: &Row<Check<'_>>| {
+            let id = lower(row.value.id);
+            let found = live.get(&id)?.newest();
+            Some((id, found))
+        };
+        let newest = host.checks()?.iter().filter_map(newest).collect();
+        drop(live);
+        Ok(OwnRows { host, newest })
+    }
+
+    /// Subscribes to changes of this host. The caller reads the catalog after this call.
+    pub fn changes(&self) -> Box<dyn Changes> {
+        self.shared.home.catalog.changes(&self.shared.home.node)
+    }
+
+    /// Returns a part of this host, after waiting until the leader has registered the host.
+    async fn registered(&self, part: &Part) -> Result<HostRows, ChecksError> {
+        let mut changes = self.changes();
+        let wait = async {
+            loop {
+                let host = self.part(part).await?;
+                if host.node()?.is_some() {
+                    return Ok(host);
+                }
+                changes.next().await;
+            }
+        };
+        tokio::time::timeout(self.shared.hold, wait).await.unwrap_or(Err(ChecksError::NoHost))
+    }
+
+    /// Registers a service with its checks. `replace_checks` removes its other checks, except the one that marks maintenance.
+    pub async fn register_service(
+        &self,
+        definition: &ServiceDefinition,
+        replace_checks: bool,
+    ) -> Result<(), ChecksError> {
+        self.refuse_scripts(&definition.checks)?;
+        let mut part = Part::service(&definition.id);
+        part.checks.extend(definition.checks.iter().map(|check| check.id.clone()));
+        let host = self.registered(&part).await?;
+        let services = host.services()?;
+        if services.iter().any(|row| is_of_cluster(row.value.origin, row.value.id, &definition.id)) {
+            return Err(ChecksError::OfCluster { id: definition.id.clone() });
+        }
+        let known = Known::of(&host)?;
+        for check in &definition.checks {
+            refuse_of_cluster(&known, &check.id)?;
+        }
+        let jobs = Jobs::of(&definition.checks);
+        let mut checks = jobs.rows(&known, Origin::Agent);
+        if replace_checks {
+            checks.extend(known.0.get(&lower(&format!("{SERVICE_MAINTENANCE}{}", definition.id))).cloned());
+        }
+        let service = rows::service(definition, Origin::Agent);
+        self.register(Some(service), checks, replace_checks, part).await
+    }
+
+    /// Registers a check of the host, or of a service on it.
+    pub async fn register_check(&self, definition: &CheckDefinition) -> Result<(), ChecksError> {
+        self.refuse_scripts(std::slice::from_ref(definition))?;
+        let id = &definition.service_id;
+        let mut part = Part::check(&definition.id);
+        part.services.extend((!id.is_empty()).then(|| id.clone()));
+        let host = self.registered(&part).await?;
+        if !id.is_empty() && !has_service(&host, id)? {
+            return Err(ChecksError::NoService { id: id.clone() });
+        }
+        let mut known = Known::of(&host)?;
+        refuse_of_cluster(&known, &definition.id)?;
+        if definition.status.is_some() {
+            known.0.remove(&lower(&definition.id));
+        }
+        let jobs = Jobs::of([definition]);
+        self.register(None, jobs.rows(&known, Origin::Agent), false, part).await
+    }
+
+    fn refuse_scripts(&self, checks: &[CheckDefinition]) -> Result<(), ChecksError> {
+        let runs_program = checks.iter().any(|check| matches!(check.job.probe, Probe::Script { .. }));
+        match self.shared.config.scripts {
+            ScriptChecks::Off | ScriptChecks::Files if runs_program => Err(ChecksError::Scripts),
+            ScriptChecks::Off | ScriptChecks::Files | ScriptChecks::All => Ok(()),
+        }
+    }
+
+    async fn register(
+        &self,
+        service: Option<Service<'_>>,
+        checks: Vec<Check<'_>>,
+        replace_checks: bool,
+        part: Part,
+    ) -> Result<(), ChecksError> {
+        let node = Node { name: &self.shared.home.node, ..Node::default() };
+        let registration = Registration { node, skip_node_update: true, service, checks, replace_checks };
+        self.write(&CatalogWrite::Register(registration), part).await?;
+        Ok(())
+    }
+
+    /// Writes to the catalog, then updates the running checks. `part`: what the write changes.
+    async fn write(&self, write: &CatalogWrite<'_>, part: Part) -> Result<Written, ChecksError> {
+        let written = self.shared.home.catalog.write(write).await?;
+        self.refresh(Some(part)).await;
+        Ok(written)
+    }
+
+    /// Removes a service with its checks. Returns whether it was registered here.
+    pub async fn deregister_service(&self, id: &str) -> Result<bool, ChecksError> {
+        let part = Part::service(id);
+        if !has_service(&self.part(&part).await?, id)? {
+            return Ok(false);
+        }
+        let deregistration = Deregistration { node: &self.shared.home.node, service_id: id, check_id: "" };
+        Ok(self.write(&CatalogWrite::Deregister(deregistration), part).await?.was_there)
+    }
+
+    /// Removes a check. Returns whether it was registered here.
+    pub async fn deregister_check(&self, id: &str) -> Result<bool, ChecksError> {
+        let part = Part::check(id);
+        if !self.part(&part).await?.checks()?.iter().any(|row| is_own(row.value.origin)) {
+            return Ok(false);
+        }
+        let deregistration = Deregistration { node: &self.shared.home.node, service_id: "", check_id: id };
+        Ok(self.write(&CatalogWrite::Deregister(deregistration), part).await?.was_there)
+    }
+
+    /// Records the result of a TTL check that a client reports.
+    pub async fn report(&self, id: &str, status: CheckStatus, output: &str) -> Result<(), ChecksError> {
+        let key = lower(id);
+        if self.live(&key).is_none() {
+            // The check may have been registered just now, or the node may have just started.
+            self.refresh(Some(Part::check(id))).await;
+        }
+        let host = self.part(&Part::check(id)).await?;
+        let rows = host.checks()?;
+        let row = rows.iter().find(|row| is_own(row.value.origin) && lower(row.value.id) == key);
+        let check = row.ok_or_else(|| ChecksError::NoCheck { id: id.to_owned() })?;
+        let no_ttl = || ChecksError::NoTtl { id: id.to_owned() };
+        let job = Job::decode(check.value.job).ok_or_else(no_ttl)?;
+        let Probe::Ttl(ttl) = job.probe else { return Err(no_ttl()) };
+        let live = self.live(&key).ok_or_else(no_ttl)?;
+        self.shared.deadlines.extend(&key, ttl);
+        live.extend(ttl);
+        let found = Found { status, output: limited(output, job.output_bytes_max) };
+        let reported = live.report(&self.shared.home, found).await;
+        // Wakes the task of the check again, so that it notices output that is to be written later.
+        live.extend(ttl);
+        Ok(reported?)
+    }
+
+    /// Starts maintenance of a service, or ends it if `reason` is `None`.
+    pub async fn maintain_service(&self, id: &str, reason: Option<&str>) -> Result<(), ChecksError> {
+        if !has_service(&self.part(&Part::service(id)).await?, id)? {
+            return Err(ChecksError::NoService { id: id.to_owned() });
+        }
+        self.maintain(&format!("{SERVICE_MAINTENANCE}{id}"), id, reason).await
+    }
+
+    /// Starts maintenance of this host, or ends it if `reason` is `None`.
+    pub async fn maintain_node(&self, reason: Option<&str>) -> Result<(), ChecksError> {
+        self.maintain(NODE_MAINTENANCE, "", reason).await
+    }
+
+    /// Starts or ends maintenance. If it is already in that state, nothing changes, and the first reason is kept.
+    async fn maintain(&self, id: &str, service_id: &str, reason: Option<&str>) -> Result<(), ChecksError> {
+        let part = Part::check(id);
+        let is_on = !self.registered(&part).await?.checks()?.is_empty();
+        match reason {
+            Some(reason) if !is_on => self.register(None, vec![maintenance(id, service_id, reason)], false, part).await,
+            None if is_on => self.deregister_check(id).await.map(drop),
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+/// The rows that were registered with this agent.
+#[derive(Debug)]
+pub struct OwnRows {
+    host: HostRows,
+    /// The newest result of each running check, by id. The catalog receives new output later.
+    newest: HashMap<String, Found>,
+}
+
+impl OwnRows {
+    /// Returns the services, sorted by id.
+    pub fn services(&self) -> Result<Vec<Row<Service<'_>>>, ChecksError> {
+        Ok(self.host.services()?.into_iter().filter(|row| is_own(row.value.origin)).collect())
+    }
+
+    /// Returns the checks with their newest results, sorted by id.
+    pub fn checks(&self) -> Result<Vec<Row<Check<'_>>>, ChecksError> {
+        let mut rows = self.host.checks()?;
+        rows.retain(|row| is_own(row.value.origin));
+        for row in &mut rows {
+            if let Some(found) = self.newest.get(&lower(row.value.id)) {
+                (row.value.status, row.value.output) = (found.status, &found.output);
+            }
+        }
+        Ok(rows)
+    }
+}
+
+/// Returns whether this is a row with this id that the leader maintains.
+fn is_of_cluster(origin: Origin, known: &str, id: &str) -> bool {
+    origin == Origin::Cluster && known.eq_ignore_ascii_case(id)
+}
+
+fn refuse_of_cluster(known: &Known<'_>, check_id: &str) -> Result<(), ChecksError> {
+    match known.0.get(&lower(check_id)) {
+        Some(check) if check.origin == Origin::Cluster => Err(ChecksError::OfCluster { id: check_id.to_owned() }),
+        Some(_) | None => Ok(()),
+    }
+}
+
+fn has_service(host: &HostRows, id: &str) -> Result<bool, DecodeError> {
+    Ok(host.services()?.iter().any(|row| is_own(row.value.origin) && row.value.id.eq_ignore_ascii_case(id)))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,126 @@
+//! Checks the gRPC health service (`grpc.health.v1`), and sends HTTP/2 pings. The two messages of the service have one field each,
+//! so they are encoded by hand.
+
+use super::socket::open;
+use super::{Found, ProbeResult, failed};
+use crate::checks::definition::Tls;
+use crate::checks::target::Address;
+use bytes::{BufMut, Bytes, BytesMut};
+use hyper::header::{CONTENT_TYPE, HeaderMap, TE};
+use hyper::{Method, Request};
+use std::io;
+
+/// The value `SERVING` of `HealthCheckResponse.ServingStatus`, and the names of all values.
+const SERVING: u8 = 1;
+const STATUS_NAMES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
+/// Maximum size of a response. A valid one has a few bytes.
+const ANSWER_BYTES_MAX: usize = 4096;
+
+/// Queries the health of `service`; an empty name stands for the whole server.
+pub(super) async fn look(address: &str, service: &str, tls: Option<&Tls>) -> ProbeResult {
+    let target = if service.is_empty() { address.to_owned() } else { format!("{address}/{service}") };
+    match ask(address, service, tls).await {
+        Ok(SERVING) => Ok(Found::passing(format!("gRPC check {target}: success"))),
+        Ok(status) => {
+            let name = STATUS_NAMES.get(usize::from(status)).unwrap_or(&"UNKNOWN");
+            Ok(Found::critical(format!("gRPC {target} serving status: {name}")))
+        }
+        Err(error) => failed(&error, format!("gRPC check {target}: {error}")),
+    }
+}
+
+/// Passes if the server answers an HTTP/2 ping.
+pub(super) async fn ping(address: &str, tls: Option<&Tls>) -> ProbeResult {
+    match pong(address, tls).await {
+        Ok(()) => Ok(Found::passing(format!("HTTP2 ping {address}: success"))),
+        Err(error) => failed(&error, format!("HTTP2 ping {address}: {error}")),
+    }
+}
+
+async fn pong(address: &str, tls: Option<&Tls>) -> io::Result<()> {
+    let stream = open(&Address::parse(address).map_err(io::Error::other)?, tls, b"h2").await?;
+    let (_sender, mut connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
+    let mut ping = connection.ping_pong().ok_or_else(|| io::Error::other("no ping is possible"))?;
+    let mut connection = std::pin::pin!(connection);
+    tokio::select! {
+        answer = ping.ping(h2::Ping::opaque()) => answer.map(drop).map_err(io::Error::other),
+        ended = &mut connection => Err(ended.err().map_or_else(|| io::Error::other("the server ended the connection"), io::Error::other)),
+    }
+}
+
+async fn ask(address: &str, service: &str, tls: Option<&Tls>) -> io::Result<u8> {
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    let stream = open(&Address::parse(address).map_err(io::Error::other)?, tls, b"h2").await?;
+    let (sender, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
+    let request = Request::builder()
+        .method(Method::POST)
+        .uri(format!("{scheme}://{address}/grpc.health.v1.Health/Check"))
+        .header(CONTENT_TYPE, "application/grpc")
+        .header(TE, "trailers")
+        .body(())
+        .map_err(io::Error::other)?;
+    let talk = async {
+        let mut sender = sender.ready().await.map_err(io::Error::other)?;
+        let (response, mut body) = sender.send_request(request, false).map_err(io::Error::other)?;
+        body.send_data(message(service), true).map_err(io::Error::other)?;
+        let (head, mut body) = response.await.map_err(io::Error::other)?.into_parts();
+        refusal(&head.headers)?;
+        let mut answer = BytesMut::new();
+        while let Some(data) = body.data().await {
+            let data = data.map_err(io::Error::other)?;
+            if answer.len() + data.len() > ANSWER_BYTES_MAX {
+                return Err(io::Error::other("the answer is too long for a health service"));
+            }
+            body.flow_control().release_capacity(data.len()).map_err(io::Error::other)?;
+            answer.extend_from_slice(&data);
+        }
+        if let Some(trailers) = body.trailers().await.map_err(io::Error::other)? {
+            refusal(&trailers)?;
+        }
+        status(&answer)
+    };
+    // The connection is polled here and dropped with this future, so no task is left behind.
+    let (mut talk, mut connection) = (std::pin::pin!(talk), std::pin::pin!(connection));
+    tokio::select! {
+        answer = &mut talk => answer,
+        _ended = &mut connection => talk.await,
+    }
+}
+
+/// Encodes a `HealthCheckRequest` in a gRPC frame: no compression, the length, then field 1 if it is not empty.
+fn message(service: &str) -> Bytes {
+    let mut fields = BytesMut::new();
+    if !service.is_empty() {
+        fields.put_u8(0x0a);
+        let mut length = service.len();
+        while length > 0x7f {
+            fields.put_u8(0x80 | (length & 0x7f).to_le_bytes()[0]);
+            length >>= 7;
+        }
+        fields.put_u8(length.to_le_bytes()[0]);
+        fields.put_slice(service.as_bytes());
+    }
+    let mut frame = BytesMut::new();
+    frame.put_u8(0);
+    frame.put_u32(u32::try_from(fields.len()).unwrap_or(u32::MAX));
+    frame.put_slice(&fields);
+    frame.freeze()
+}
+
+/// Returns the gRPC error in the headers or trailers, if there is one.
+fn refusal(headers: &HeaderMap) -> io::Result<()> {
+    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    match text("grpc-status") {
+        None | Some("0") => Ok(()),
+        Some(code) => Err(io::Error::other(format!("code {code}: {}", text("grpc-message").unwrap_or("no message")))),
+    }
+}
+
+/// Reads field 1 of `HealthCheckResponse`. A status of 0 is omitted from the message.
+fn status(frame: &[u8]) -> io::Result<u8> {
+    match frame {
+        [0, _, _, _, _] => Ok(0),
+        [0, _, _, _, _, 0x08, status, ..] => Ok(*status),
+        _other => Err(io::Error::other("the answer is not that of a gRPC health service")),
+    }
+}

@@ -1,0 +1,205 @@
+//! HTTP and HTTPS checks: 2xx passes, 429 warns, every other status is critical. Each probe opens a new connection.
+
+use super::output::Tail;
+use super::socket::open;
+use super::{Found, ProbeResult, failed};
+use crate::checks::definition::{HttpProbe, Tls};
+use crate::checks::target::Url;
+use crate::fetch;
+use crate::telemetry::chain;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper::header::{
+    ACCEPT, AUTHORIZATION, CONTENT_LENGTH, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION, TRAILER,
+    TRANSFER_ENCODING, USER_AGENT,
+};
+use hyper::{Method, Request, Response, StatusCode};
+use konsul_state::CheckStatus;
+use std::io;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// Go's client follows the same number of redirects.
+const REDIRECTS_MAX: usize = 10;
+/// The user agent of Consul. Some servers are configured to exclude its requests from their logs.
+const AGENT: HeaderValue = HeaderValue::from_static("Consul Health Check");
+/// Maximum number of response headers, and their size. Go's client does not limit the number, and reads up to 10 MiB.
+const HEADERS_MAX: usize = 2_000;
+const HEAD_BYTES_MAX: usize = 2 << 20;
+/// Headers that the HTTP client sets itself.
+const OWN_HEADERS: [HeaderName; 3] = [CONTENT_LENGTH, TRANSFER_ENCODING, TRAILER];
+const ACCEPTED: HeaderValue = HeaderValue::from_static("text/plain, text/*, */*");
+
+/// The request got no response.
+#[derive(Debug, thiserror::Error)]
+enum HttpError {
+    #[error("{why}")]
+    Url { why: String },
+    #[error("make a request: {what}")]
+    Make { what: String },
+    #[error("connect to {host}: {source}")]
+    Connect { host: String, source: io::Error },
+    #[error("read an answer from {host}")]
+    Answer { host: String, source: hyper::Error },
+    #[error("stopped after {REDIRECTS_MAX} redirects")]
+    Redirects,
+}
+
+/// One request. A redirect turns it into the next one.
+#[derive(Debug, Clone)]
+struct ProbeRequest {
+    url: Url,
+    method: Method,
+    headers: HeaderMap,
+    body: String,
+}
+
+struct Answer {
+    status: StatusCode,
+    location: Option<String>,
+    output: Tail,
+}
+
+/// Requests the URL and follows redirects. The status code decides: if the body is not complete within `timeout`, the output shows
+/// the received part.
+pub(super) async fn look(probe: &HttpProbe, timeout: Duration, output_bytes_max: usize) -> ProbeResult {
+    let end = Instant::now() + timeout;
+    match timeout_at(end, answer(probe, end, output_bytes_max)).await {
+        // The request itself ends slightly earlier, see `answer`.
+        Err(_elapsed) => Ok(Found::timed_out(timeout)),
+        Ok(Err(HttpError::Connect { host, source })) => failed(&source, format!("connect to {host}: {source}")),
+        Ok(Err(error)) => Ok(Found::critical(chain(&error))),
+        Ok(Ok(Answer { status, output, .. })) => {
+            let found = if status.is_success() {
+                CheckStatus::Passing
+            } else if status == StatusCode::TOO_MANY_REQUESTS {
+                CheckStatus::Warning
+            } else {
+                CheckStatus::Critical
+            };
+            let output = format!("HTTP {} {}: {status} Output: {}", probe.method, probe.url, output.text());
+            Ok(Found { status: found, output })
+        }
+    }
+}
+
+async fn answer(probe: &HttpProbe, end: Instant, output_bytes_max: usize) -> Result<Answer, HttpError> {
+    // The last 5 % of the time is reserved for processing the response.
+    let limits = Limits { end: end - (end - Instant::now()) / 20, output_bytes_max };
+    let mut ask = ProbeRequest::of(probe)?;
+    for _ in 0..=REDIRECTS_MAX {
+        let answer = ask.send(probe, limits).await?;
+        match answer.location.as_deref().filter(|_| is_redirect(answer.status) && !probe.disable_redirects) {
+            Some(location) => ask = ask.redirected(answer.status, location)?,
+            None => return Ok(answer),
+        }
+    }
+    Err(HttpError::Redirects)
+}
+
+/// Limits for reading a body: a time and a size.
+#[derive(Debug, Clone, Copy)]
+struct Limits {
+    end: Instant,
+    output_bytes_max: usize,
+}
+
+/// Returns whether this is a redirect that Go's client follows.
+fn is_redirect(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 301 | 302 | 303 | 307 | 308)
+}
+
+impl ProbeRequest {
+    fn of(probe: &HttpProbe) -> Result<ProbeRequest, HttpError> {
+        let made = |what: String| HttpError::Make { what };
+        let mut headers = HeaderMap::new();
+        for (name, values) in &probe.header {
+            let known =
+                HeaderName::try_from(name.as_str()).map_err(|error| made(format!("header {name:?}: {error}")))?;
+            if OWN_HEADERS.contains(&known) {
+                continue;
+            }
+            for value in values {
+                let value = HeaderValue::from_bytes(value.trim().as_bytes());
+                headers.append(known.clone(), value.map_err(|error| made(format!("header {name:?}: {error}")))?);
+            }
+        }
+        headers.entry(USER_AGENT).or_insert(AGENT);
+        headers.entry(ACCEPT).or_insert(ACCEPTED);
+        let method = Method::try_from(probe.method.to_ascii_uppercase().as_str());
+        let method = method.map_err(|_| made(format!("method {:?}", probe.method)))?;
+        let url = Url::parse(&probe.url).map_err(|why| HttpError::Url { why })?;
+        if let Some(credentials) = &url.credentials {
+            let basic = HeaderValue::try_from(format!("Basic {}", BASE64_STANDARD.encode(credentials)));
+            headers.entry(AUTHORIZATION).or_insert(basic.map_err(|error| made(error.to_string()))?);
+        }
+        // Only the first `Host` header is sent.
+        match headers.remove(HOST).filter(|host| !host.is_empty()) {
+            Some(host) => drop(headers.insert(HOST, host)),
+            None => drop(headers.insert(HOST, own_host(&url)?)),
+        }
+        Ok(ProbeRequest { url, method, headers, body: probe.body.clone() })
+    }
+
+    /// Returns the request that follows a redirect, as Go's client does: most redirects become a `GET`, and credentials are not
+    /// sent to another host.
+    fn redirected(&self, status: StatusCode, location: &str) -> Result<ProbeRequest, HttpError> {
+        let url = self.url.join(location).map_err(|why| HttpError::Url { why })?;
+        let mut next = ProbeRequest { url, ..self.clone() };
+        if !matches!(status, StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT) {
+            next.body.clear();
+            if next.method != Method::HEAD {
+                next.method = Method::GET;
+            }
+        }
+        if next.url.address.host != self.url.address.host {
+            for secret in [AUTHORIZATION, COOKIE] {
+                next.headers.remove(secret);
+            }
+            next.headers.insert(HOST, own_host(&next.url)?);
+        }
+        Ok(next)
+    }
+
+    async fn send(&self, probe: &HttpProbe, limits: Limits) -> Result<Answer, HttpError> {
+        let address = &self.url.address;
+        let tls = Tls { skip_verify: probe.tls_skip_verify, server_name: probe.tls_server_name.clone() };
+        let stream = open(address, self.url.is_tls.then_some(&tls), b"http/1.1").await;
+        let stream = stream.map_err(|source| HttpError::Connect { host: address.to_string(), source })?;
+        let request = self.request()?;
+        // Go's client tolerates the same deviations.
+        let mut client = http1::Builder::new();
+        client.max_headers(HEADERS_MAX).max_buf_size(HEAD_BYTES_MAX).ignore_invalid_headers_in_responses(true);
+        client.allow_spaces_after_header_name_in_responses(true).allow_obsolete_multiline_headers_in_responses(true);
+        let answer = fetch::exchange(&client, stream, request, |reply| read(reply, limits)).await;
+        answer.map_err(|source| HttpError::Answer { host: address.to_string(), source })
+    }
+
+    fn request(&self) -> Result<Request<Full<Bytes>>, HttpError> {
+        let body = Full::new(Bytes::from(self.body.clone()));
+        let request = Request::builder().method(self.method.clone()).uri(&self.url.path).body(body);
+        let mut request = request.map_err(|error| HttpError::Make { what: error.to_string() })?;
+        *request.headers_mut() = self.headers.clone();
+        Ok(request)
+    }
+}
+
+/// Reads the body until its end or the time limit.
+async fn read(reply: Response<Incoming>, limits: Limits) -> Answer {
+    let status = reply.status();
+    let location = reply.headers().get(LOCATION).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+    let (mut body, mut output) = (reply.into_body(), Tail::new(limits.output_bytes_max));
+    while let Ok(Some(Ok(frame))) = timeout_at(limits.end, body.frame()).await {
+        frame.data_ref().into_iter().for_each(|data| output.push(data));
+    }
+    Answer { status, location, output }
+}
+
+/// Returns the `Host` header for a URL.
+fn own_host(url: &Url) -> Result<HeaderValue, HttpError> {
+    HeaderValue::try_from(url.host()).map_err(|error| HttpError::Make { what: error.to_string() })
+}

@@ -1,0 +1,50 @@
+//! Checks TCP connections and UDP datagrams.
+
+use super::connect::{connect, resolve};
+use super::{Found, ProbeResult, failed};
+use crate::checks::definition::Tls;
+use crate::checks::target::Address;
+use crate::tls;
+use std::io;
+use std::time::Duration;
+use tokio::net::{TcpStream, UdpSocket};
+use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
+
+/// Passes if the server accepts the connection and, with `tls`, completes the handshake.
+pub(super) async fn tcp(address: &str, tls: Option<&Tls>) -> ProbeResult {
+    let exchange = async { open(&Address::parse(address).map_err(io::Error::other)?, tls, b"").await };
+    match exchange.await {
+        Ok(_connection) => Ok(Found::passing(format!("TCP connect {address}: Success"))),
+        Err(error) => failed(&error, format!("connect to {address}: {error}")),
+    }
+}
+
+/// A connection to a server, with or without TLS.
+pub(super) type Connection = Either<TcpStream, TlsStream<TcpStream>>;
+
+/// Connects to the server at this address. With `tls`, this includes the handshake, which selects this protocol.
+pub(super) async fn open(address: &Address, tls: Option<&Tls>, protocol: &'static [u8]) -> io::Result<Connection> {
+    let stream = connect(address).await?;
+    let Some(tls) = tls else { return Ok(Either::Left(stream)) };
+    let name = if tls.server_name.is_empty() { address.name() } else { &tls.server_name };
+    let trust = if tls.skip_verify { tls::ServerTrust::Anyone } else { tls::ServerTrust::System };
+    tls::connect_to_server(name, stream, trust, protocol).await.map(Either::Right)
+}
+
+/// Passes if the server answers, or does not refuse the datagram within `timeout`: most servers ignore an empty datagram.
+pub(super) async fn udp(address: &str, timeout: Duration) -> ProbeResult {
+    let exchange = async {
+        let found = resolve(&Address::parse(address).map_err(io::Error::other)?).await?;
+        // A socket can only send to addresses of its own family.
+        let target = found.first().ok_or_else(|| io::Error::other("the name has no address"))?;
+        let socket = UdpSocket::bind(if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await?;
+        socket.connect(target).await?;
+        socket.send(&[]).await?;
+        socket.recv(&mut [0; 1]).await
+    };
+    match tokio::time::timeout(timeout, exchange).await {
+        Ok(Err(error)) => failed(&error, format!("send to {address}: {error}")),
+        Ok(Ok(_)) | Err(_) => Ok(Found::passing(format!("UDP connect {address}: Success"))),
+    }
+}

@@ -1,0 +1,399 @@
+//! Runs each type of check against a server that the test starts.
+
+use super::*;
+use crate::checks::definition::{HttpProbe, Thresholds};
+use bytes::Bytes;
+use futures_util::StreamExt;
+use hyper::{Response, StatusCode};
+use std::collections::BTreeMap;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpListener, UdpSocket};
+use zbus::message::Type;
+use zbus::{Connection, MessageStream, ObjectPath, Variant};
+
+fn job(probe: Probe) -> Job {
+    Job {
+        probe,
+        interval: Duration::from_secs(1),
+        timeout: Duration::from_secs(5),
+        thresholds: Thresholds::default(),
+        deregister_after: Duration::ZERO,
+        output_bytes_max: 4096,
+    }
+}
+
+async fn found(job: Job) -> (CheckStatus, String) {
+    let found = look(&job, &Units::default()).await.expect("this type of check looks").unwrap();
+    (found.status, found.output)
+}
+
+fn http(url: String) -> HttpProbe {
+    HttpProbe {
+        url,
+        method: "GET".to_owned(),
+        header: BTreeMap::new(),
+        body: String::new(),
+        tls_skip_verify: false,
+        tls_server_name: String::new(),
+        disable_redirects: false,
+    }
+}
+
+#[tokio::test]
+async fn the_status_of_an_answer_counts_whatever_else_it_has() {
+    let address = serve(|mut stream| async move {
+        let mut request = [0; 4096];
+        let length = stream.read(&mut request).await.unwrap();
+        let request = String::from_utf8_lossy(&request[..length]).into_owned();
+        let headers: String = (0..150).map(|n| format!("x-{n}: y\r\n")).collect();
+        let head = format!(
+            "HTTP/1.1 200 OK\r\n{headers}odd name: x\r\nspace : x\r\n\r\n{}\n",
+            request.lines().next().unwrap()
+        );
+        stream.write_all(head.as_bytes()).await.unwrap();
+        // The body never ends.
+        while stream.write_all(b".").await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+    for (path, sent) in [("?x=1", "GET /?x=1 "), ("/{a} ä#b", "GET /%7Ba%7D%20%C3%A4 ")] {
+        let job = job(Probe::Http(Box::new(http(format!("http://{address}{path}")))));
+        let (status, output) = found(Job { timeout: Duration::from_millis(500), ..job }).await;
+        assert!(status == CheckStatus::Passing && output.contains(sent), "{path}: {status:?} {output}");
+    }
+}
+
+#[tokio::test]
+async fn a_handshake_names_the_server_that_the_check_names() {
+    let (names, mut seen) = tokio::sync::mpsc::unbounded_channel();
+    let address = serve(move |stream| {
+        let names = names.clone();
+        async move {
+            let hello =
+                tokio_rustls::LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await.unwrap();
+            names.send(hello.client_hello().server_name().map(str::to_owned)).unwrap();
+        }
+    })
+    .await;
+    let tls = Tls { skip_verify: true, server_name: "grpc.example.org".to_owned() };
+    let probes = [
+        Probe::Grpc {
+            address: address.clone(),
+            service: String::new(),
+            tls: true,
+            tls_skip_verify: true,
+            tls_server_name: tls.server_name.clone(),
+        },
+        Probe::Tcp { address: address.clone(), tls: Some(tls.clone()) },
+        Probe::H2Ping { address, tls: Some(tls) },
+    ];
+    for probe in probes {
+        let kind = probe.kind();
+        assert_eq!(found(job(probe)).await.0, CheckStatus::Critical, "{kind}: the server ends the connection");
+        assert_eq!(seen.recv().await.unwrap().as_deref(), Some("grpc.example.org"), "{kind}");
+    }
+}
+
+#[test]
+fn a_host_without_free_descriptors_does_not_judge_a_service() {
+    let of = |errno: Errno| failed(&io::Error::from_raw_os_error(errno.raw_os_error()), "x".to_owned());
+    assert_eq!(of(Errno::MFILE), Err(ProbeUnavailable("x".to_owned())));
+    assert_eq!(of(Errno::CONNREFUSED), Ok(Found::critical("x")));
+}
+
+/// Answers one request. The body is the first line of the request, and the path selects the status.
+async fn answer(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+    let mut request = Vec::new();
+    while !request.windows(4).any(|end| end == b"\r\n\r\n") {
+        if stream.read_buf(&mut request).await.unwrap_or(0) == 0 {
+            return;
+        }
+    }
+    let request = String::from_utf8(request).unwrap();
+    let path = request.split(' ').nth(1).unwrap().to_owned();
+    let head = match path.as_str() {
+        "/moved" => "302 Found\r\nLocation: /ok".to_owned(),
+        "/round" => "307 Temporary Redirect\r\nLocation: round".to_owned(),
+        "/busy" => "429 Too Many Requests".to_owned(),
+        "/broken" => "500 Internal Server Error".to_owned(),
+        // "user" and "pass:word".
+        "/secret" if !request.contains("Basic dXNlcjpwYXNzOndvcmQ=") => "401 Unauthorized".to_owned(),
+        _ => "200 OK".to_owned(),
+    };
+    let agent = request.lines().find(|line| line.to_lowercase().starts_with("user-agent")).unwrap_or_default();
+    let body = format!("{} {agent}", request.lines().next().unwrap());
+    let text = format!("HTTP/1.1 {head}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
+    stream.write_all(text.as_bytes()).await.unwrap();
+}
+
+/// Starts a server that handles each connection with `each`, and returns its address.
+async fn serve<F>(each: impl Fn(tokio::net::TcpStream) -> F + Send + Sync + 'static) -> String
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        loop {
+            tokio::spawn(each(listener.accept().await.unwrap().0));
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn http_is_judged_by_its_status_code_after_redirects() {
+    let address = serve(answer).await;
+    let table = [
+        ("/ok", CheckStatus::Passing, "200 OK Output: GET /ok HTTP/1.1 user-agent: Consul Health Check"),
+        ("/moved", CheckStatus::Passing, "Output: GET /ok"),
+        ("/busy", CheckStatus::Warning, "429 Too Many Requests"),
+        ("/broken", CheckStatus::Critical, "500 Internal Server Error"),
+        ("/round", CheckStatus::Critical, "stopped after 10 redirects"),
+    ];
+    for (path, status, text) in table {
+        let (is, output) = found(job(Probe::Http(Box::new(http(format!("http://{address}{path}")))))).await;
+        assert!(is == status && output.contains(text), "{path}: {is:?} {output}");
+    }
+    let unfollowed = HttpProbe { disable_redirects: true, ..http(format!("http://{address}/moved")) };
+    assert_eq!(found(job(Probe::Http(Box::new(unfollowed)))).await.0, CheckStatus::Critical);
+    let posted = HttpProbe { method: "POST".to_owned(), body: "x".to_owned(), ..http(format!("http://{address}/ok")) };
+    assert!(found(job(Probe::Http(Box::new(posted)))).await.1.contains("Output: POST /ok"));
+    let secret = found(job(Probe::Http(Box::new(http(format!("http://user:pass%3Aword@{address}/secret")))))).await;
+    assert_eq!(secret.0, CheckStatus::Passing, "{}", secret.1);
+    let wrong = found(job(Probe::Http(Box::new(http("gopher://x".to_owned()))))).await;
+    assert_eq!(wrong, (CheckStatus::Critical, "\"gopher://x\" is not an http or https URL".to_owned()));
+}
+
+#[tokio::test]
+async fn https_needs_a_trusted_certificate_unless_verification_is_off() {
+    let key = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let private = rustls::pki_types::PrivateKeyDer::try_from(key.signing_key.serialize_der()).unwrap();
+    let provider = crate::tls::provider();
+    let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    let config = config.with_no_client_auth().with_single_cert(vec![key.cert.der().clone()], private).unwrap();
+    let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+    let address = serve(move |stream| {
+        let acceptor = acceptor.clone();
+        async move {
+            if let Ok(stream) = acceptor.accept(stream).await {
+                answer(stream).await;
+            }
+        }
+    })
+    .await;
+    let probe = http(format!("https://{address}/ok"));
+    assert_eq!(found(job(Probe::Http(Box::new(probe.clone())))).await.0, CheckStatus::Critical);
+    let believed = HttpProbe { tls_skip_verify: true, ..probe };
+    assert_eq!(found(job(Probe::Http(Box::new(believed)))).await.0, CheckStatus::Passing);
+}
+
+#[tokio::test]
+async fn tcp_passes_while_somebody_listens() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let tcp = || job(Probe::Tcp { address: address.clone(), tls: None });
+    assert_eq!(found(tcp()).await, (CheckStatus::Passing, format!("TCP connect {address}: Success")));
+    drop(listener);
+    assert_eq!(found(tcp()).await.0, CheckStatus::Critical);
+}
+
+#[tokio::test]
+async fn udp_passes_unless_it_is_refused() {
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    let udp = || Job { timeout: Duration::from_millis(200), ..job(Probe::Udp { address: address.clone() }) };
+    assert_eq!(found(udp()).await.0, CheckStatus::Passing, "a silent server");
+    drop(socket);
+    assert_eq!(found(udp()).await.0, CheckStatus::Critical);
+}
+
+#[tokio::test]
+async fn a_silent_server_is_critical_after_the_timeout() {
+    let address = serve(|stream| async move {
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        drop(stream);
+    })
+    .await;
+    let probe = Probe::Http(Box::new(http(format!("http://{address}/"))));
+    let job = Job { timeout: Duration::from_millis(100), ..job(probe) };
+    assert_eq!(found(job).await, (CheckStatus::Critical, "Timed out (100ms) running check".to_owned()));
+}
+
+/// A health service that reports "up" as serving and "down" as not serving, and knows no other service.
+async fn grpc_health(stream: tokio::net::TcpStream) {
+    let mut connection = h2::server::handshake(stream).await.unwrap();
+    while let Some(Ok((request, mut respond))) = connection.accept().await {
+        assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
+        tokio::spawn(async move {
+            let mut body = request.into_body();
+            let message = body.data().await.unwrap().unwrap();
+            let (status, code): (&[u8], _) = match &message[5..] {
+                b"" | b"\x0a\x02up" => (&[0, 0, 0, 0, 2, 8, 1], "0"),
+                b"\x0a\x04down" => (&[0, 0, 0, 0, 2, 8, 2], "0"),
+                _ => (&[], "5"),
+            };
+            let head = Response::builder().status(StatusCode::OK).header("content-type", "application/grpc");
+            let mut stream = respond.send_response(head.body(()).unwrap(), false).unwrap();
+            stream.send_data(Bytes::copy_from_slice(status), false).unwrap();
+            let mut trailers = hyper::HeaderMap::new();
+            trailers.insert("grpc-status", code.parse().unwrap());
+            stream.send_trailers(trailers).unwrap();
+        });
+    }
+}
+
+#[tokio::test]
+async fn grpc_passes_if_the_health_service_reports_serving() {
+    let address = serve(grpc_health).await;
+    let table = [
+        ("", CheckStatus::Passing, "success"),
+        ("up", CheckStatus::Passing, "/up: success"),
+        ("down", CheckStatus::Critical, "NOT_SERVING"),
+        ("none", CheckStatus::Critical, "code 5"),
+    ];
+    for (service, status, text) in table {
+        let service = service.to_owned();
+        let probe = Probe::Grpc {
+            address: address.clone(),
+            service,
+            tls: false,
+            tls_skip_verify: false,
+            tls_server_name: String::new(),
+        };
+        let (is, output) = found(job(probe)).await;
+        assert!(is == status && output.contains(text), "{is:?} {output}");
+    }
+}
+
+#[tokio::test]
+async fn a_script_is_judged_by_its_exit_code_and_killed_when_it_takes_too_long() {
+    let script = |text: &str| job(Probe::Script { args: ["/bin/sh", "-c", text].map(str::to_owned).into() });
+    assert_eq!(found(script("echo out; echo err >&2")).await, (CheckStatus::Passing, "out\nerr\n".to_owned()));
+    assert_eq!(found(script("echo hi; exit 1")).await, (CheckStatus::Warning, "hi\n".to_owned()));
+    assert_eq!(found(script("exit 2")).await.0, CheckStatus::Critical);
+    let (status, output) = found(script("head -c 5000 /dev/zero | tr '\\0' x")).await;
+    assert_eq!(status, CheckStatus::Passing);
+    assert!(output.starts_with("Captured 4096 of 5000 bytes\n...\nxxx"), "{output}");
+    let slow = Job { timeout: Duration::from_millis(300), ..script("echo begun; sleep 60 & wait") };
+    let expected = "Timed out (300ms) running check\n\nbegun\n";
+    assert_eq!(found(slow).await, (CheckStatus::Critical, expected.to_owned()));
+    let none = found(job(Probe::Script { args: vec!["/nonexistent".to_owned()] })).await;
+    assert!(none.0 == CheckStatus::Critical && none.1.starts_with("run /nonexistent: "), "{none:?}");
+}
+
+/// A message bus for one test.
+struct Bus {
+    daemon: std::process::Child,
+    address: String,
+    _dir: tempfile::TempDir,
+}
+
+impl Bus {
+    /// Starts the bus. Returns `None` if this host has no `dbus-daemon`.
+    fn start() -> Option<Bus> {
+        let dir = tempfile::tempdir().unwrap();
+        let address = format!("unix:path={}/bus", dir.path().display());
+        let config = format!(
+            "<!DOCTYPE busconfig PUBLIC \"-//freedesktop//DTD D-BUS Bus Configuration 1.0//EN\" \
+             \"http://www.freedesktop.org/standards/dbus/1.0/busconfig.dtd\"><busconfig><listen>{address}</listen>\
+             <policy context=\"default\"><allow send_destination=\"*\"/><allow eavesdrop=\"true\"/><allow own=\"*\"/></policy></busconfig>"
+        );
+        std::fs::write(dir.path().join("bus.conf"), config).unwrap();
+        let daemon = Command::new("dbus-daemon")
+            .arg(format!("--config-file={}/bus.conf", dir.path().display()))
+            .args(["--nofork", "--print-address"])
+            .stdout(Stdio::null())
+            .spawn();
+        Some(Bus { daemon: daemon.ok()?, address, _dir: dir })
+    }
+
+    async fn connect(&self) -> Connection {
+        loop {
+            match zbus::connection::Builder::address(self.address.as_str()).build().await {
+                Ok(connection) => return connection,
+                Err(_not_yet) => tokio::time::sleep(Duration::from_millis(20)).await,
+            }
+        }
+    }
+}
+
+impl Drop for Bus {
+    fn drop(&mut self) {
+        self.daemon.kill().unwrap();
+        self.daemon.wait().unwrap();
+    }
+}
+
+/// Imitates the part of systemd that a check uses. `state` has the `ActiveState` and `SubState` of the unit, which runs no process,
+/// and the state of its instance.
+async fn systemd(connection: Connection, state: tokio::sync::watch::Receiver<[&'static str; 3]>) {
+    let mut calls = MessageStream::from(&connection);
+    while let Some(Ok(call)) = calls.next().await {
+        if call.message_type() != Type::MethodCall {
+            continue;
+        }
+        let header = call.header();
+        let method = header.member().map(ToString::to_string).unwrap_or_default();
+        match method.as_str() {
+            "LoadUnit" => {
+                let path = ObjectPath::try_from("/org/freedesktop/systemd1/unit/db").unwrap();
+                connection.reply(&header, &path).await.unwrap();
+            }
+            "Get" => {
+                let body = call.body();
+                let (_interface, name): (String, String) = body.deserialize().unwrap();
+                let value = match name.as_str() {
+                    "ActiveState" => state.borrow()[0],
+                    "LoadState" => "loaded",
+                    _sub_state => state.borrow()[1],
+                };
+                connection.reply(&header, &Variant::from(value)).await.unwrap();
+            }
+            "GetUnitProcesses" => {
+                let processes: [(&str, u32, &str); 0] = [];
+                connection.reply(&header, &(&processes[..],)).await.unwrap();
+            }
+            "ListUnitsByPatterns" => {
+                let path = ObjectPath::try_from("/").unwrap();
+                let state = state.borrow()[2];
+                let unit = ("db@15-main.service", "", "loaded", "active", state, "", &path, 0_u32, "", &path);
+                connection.reply(&header, &(&[unit][..],)).await.unwrap();
+            }
+            _subscribe => connection.reply(&header, &()).await.unwrap(),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_unit_is_looked_at_as_soon_as_systemd_reports_a_change() {
+    let Some(bus) = Bus::start() else {
+        eprintln!("skipped: dbus-daemon is not installed");
+        return;
+    };
+    let connection = bus.connect().await;
+    connection.request_name("org.freedesktop.systemd1").await.unwrap();
+    let (state, seen) = tokio::sync::watch::channel(["active", "running", ""]);
+    tokio::spawn(systemd(connection.clone(), seen));
+    let units = Units::on_bus(bus.address.clone());
+    let mut watched = units.watch("db.service").await.unwrap();
+    assert_eq!(watched.look().await.unwrap(), Found::passing("db.service: active (running)"));
+    state.send_replace(["inactive", "dead", ""]);
+    let changed: (&str, BTreeMap<&str, Variant<'_>>, Vec<&str>) =
+        ("org.freedesktop.systemd1.Unit", BTreeMap::new(), vec!["ActiveState"]);
+    let (path, properties) = ("/org/freedesktop/systemd1/unit/db", "org.freedesktop.DBus.Properties");
+    connection.emit_signal(None::<&str>, path, properties, "PropertiesChanged", &changed).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(5), watched.changed()).await.expect("the change is reported").unwrap();
+    assert_eq!(watched.look().await.unwrap(), Found::critical("db.service: inactive (dead)"));
+
+    // Debian's `postgresql.service` is like this: its program has ended, and the database may or may not run under another unit.
+    let expected = "db.service: active (exited), but runs no process, so its state does not show the health of a \
+                    service; check db@15-main.service instead";
+    for (instance, status) in [("failed", CheckStatus::Critical), ("running", CheckStatus::Warning)] {
+        state.send_replace(["active", "exited", instance]);
+        assert_eq!(units.look("db.service").await.unwrap(), Found { status, output: expected.to_owned() });
+    }
+}

@@ -1,0 +1,252 @@
+//! Registers the definitions in the files of this host with the catalog.
+//!
+//! A definition is compared with the catalog after the files were read, and again if its service was created since then. So a
+//! service that a client deregisters and registers again gets the checks that files define for it. A service that a client only
+//! deregisters stays deregistered.
+
+use super::catalog::CatalogError;
+use super::check_state::Home;
+use super::definition::{CheckDefinition, ServiceDefinition};
+use super::files::{Definitions, lower};
+use super::rows::{Jobs, Known, service};
+use super::{ChecksError, LOOK};
+use futures_util::future::join_all;
+use konsul_state::{CatalogWrite, Check, Deregistration, HostRows, Node, Origin, Registration, Row, Service};
+use std::collections::{HashMap, HashSet};
+use tokio::time::Instant;
+
+/// Number of concurrent writes. Concurrent writes share entries in the log of the cluster.
+const TOGETHER: usize = 64;
+/// Marks a service that was deregistered: no row has this create index.
+const GONE: u64 = 0;
+/// Maximum number of writes in one pass. Between two passes the agent handles requests of clients.
+const WRITES_MAX: usize = 512;
+
+/// Writes the definitions in files to the catalog.
+pub(super) struct Registrar {
+    home: Home,
+    /// The create index of the host to which the other fields refer.
+    host: u64,
+    /// The create index of each service at its comparison; `None`: the service was written, and has not been read back yet.
+    services: HashMap<String, Option<u64>>,
+    /// For each check, the create index of its service at the comparison; 0: the check belongs to the host.
+    checks: HashMap<String, u64>,
+    /// Definitions that the catalog refused, and when each is tried again.
+    refused: HashMap<String, Instant>,
+    /// Checks whose service is not registered yet.
+    early: HashSet<String>,
+    /// Whether the rows of deleted definitions were removed.
+    has_removed: bool,
+}
+
+/// The services and checks of the host in the catalog, by id.
+struct Found<'h> {
+    services: HashMap<String, Row<Service<'h>>>,
+    checks: Known<'h>,
+}
+
+/// The outcome of writing a definition.
+enum Outcome {
+    /// The catalog already has it.
+    Same,
+    Written,
+    Refused(String),
+}
+
+impl Found<'_> {
+    fn created(&self, service_id: &str) -> Option<u64> {
+        self.services.get(service_id).map(|row| row.create_index.get())
+    }
+}
+
+impl Registrar {
+    pub(super) fn new(home: Home) -> Registrar {
+        Registrar {
+            home,
+            host: 0,
+            services: HashMap::new(),
+            checks: HashMap::new(),
+            refused: HashMap::new(),
+            early: HashSet::new(),
+            has_removed: false,
+        }
+    }
+
+    /// Forgets all comparisons, because the files were read again.
+    pub(super) fn begin_anew(&mut self) {
+        *self = Registrar::new(self.home.clone());
+    }
+
+    /// Registers the definitions in files, and removes the rows of deleted definitions. Returns the number of writes; more may be
+    /// left. A definition that the catalog refuses does not block the others.
+    pub(super) async fn write(&mut self, host: &HostRows, definitions: &Definitions) -> Result<usize, ChecksError> {
+        let Some(node) = host.node()? else { return Ok(0) };
+        if self.host != node.create_index.get() {
+            self.begin_anew();
+            self.host = node.create_index.get();
+        }
+        let services = host.services()?.into_iter().map(|row| (lower(row.value.id), row)).collect();
+        let found = Found { services, checks: Known::of(host)? };
+        let mut writes = self.write_services(definitions, &found).await?;
+        writes += self.write_checks(definitions, &found).await?;
+        if definitions.mistakes.is_empty() && !self.has_removed {
+            writes += self.remove_others(definitions, &found).await?;
+            self.has_removed = true;
+        }
+        if writes > 0 {
+            let services = definitions.services.len();
+            tracing::info!(services, writes, "the definitions in files were registered in the catalog");
+        }
+        Ok(writes)
+    }
+
+    fn may_be_tried(&self, what: &str) -> bool {
+        self.refused.get(what).is_none_or(|again| Instant::now() >= *again)
+    }
+
+    async fn write_services(&mut self, definitions: &Definitions, found: &Found<'_>) -> Result<usize, ChecksError> {
+        let mut due = Vec::new();
+        for (id, definition) in &definitions.services {
+            let created = found.created(id);
+            let is_known = match self.services.get(id).copied() {
+                Some(None) => {
+                    self.services.insert(id.clone(), created.or(Some(GONE)));
+                    true
+                }
+                // A client has deregistered the service.
+                Some(Some(_)) if created.is_none() => true,
+                Some(seen) => seen == created,
+                None => false,
+            };
+            if !is_known && self.may_be_tried(&format!("service {id}")) {
+                due.push((id, definition));
+            }
+        }
+        due.truncate(WRITES_MAX);
+        let mut writes = 0;
+        for due in due.chunks(TOGETHER) {
+            let outcomes = join_all(due.iter().map(|(_, definition)| self.write_service(definition, found))).await;
+            for ((id, _), outcome) in due.iter().zip(outcomes) {
+                let outcome = outcome?;
+                let created = if let Outcome::Same = outcome { found.created(id) } else { None };
+                if self.is_settled(format!("service {id}"), &outcome) {
+                    self.services.insert((*id).clone(), created);
+                }
+                writes += usize::from(matches!(outcome, Outcome::Written));
+            }
+        }
+        Ok(writes)
+    }
+
+    async fn write_checks(&mut self, definitions: &Definitions, found: &Found<'_>) -> Result<usize, ChecksError> {
+        let mut due = Vec::new();
+        for (id, definition) in &definitions.checks {
+            let of = &definition.service_id;
+            let Some(owner) = (if of.is_empty() { Some(0) } else { found.created(&lower(of)) }) else {
+                if !definitions.services.contains_key(&lower(of)) && self.early.insert(id.clone()) {
+                    tracing::info!(
+                        check = id,
+                        service = of,
+                        "a check from a file waits until its service is registered"
+                    );
+                }
+                continue;
+            };
+            self.early.remove(id);
+            if self.checks.get(id) != Some(&owner) && self.may_be_tried(&format!("check {id}")) {
+                due.push((id, owner, definition));
+            }
+        }
+        due.truncate(WRITES_MAX);
+        let mut writes = 0;
+        for due in due.chunks(TOGETHER) {
+            let outcomes = join_all(due.iter().map(|(_, _, definition)| self.write_check(definition, found))).await;
+            for ((id, owner, _), outcome) in due.iter().zip(outcomes) {
+                let outcome = outcome?;
+                if self.is_settled(format!("check {id}"), &outcome) {
+                    self.checks.insert((*id).clone(), *owner);
+                }
+                writes += usize::from(matches!(outcome, Outcome::Written));
+            }
+        }
+        Ok(writes)
+    }
+
+    /// Returns whether the catalog now has the definition. A refused one is tried again later, because each attempt is an entry in
+    /// the log of the cluster.
+    fn is_settled(&mut self, what: String, outcome: &Outcome) -> bool {
+        let Outcome::Refused(why) = outcome else {
+            self.refused.remove(&what);
+            return true;
+        };
+        if !self.refused.contains_key(&what) {
+            tracing::warn!(what, why, "the catalog refused a definition from a file; the node tries again");
+        }
+        self.refused.insert(what, Instant::now() + LOOK);
+        false
+    }
+
+    async fn write_service(&self, definition: &ServiceDefinition, found: &Found<'_>) -> Result<Outcome, ChecksError> {
+        let mut wanted = service(definition, Origin::File);
+        let before = found.services.get(&lower(&definition.id)).map(|row| &row.value);
+        if definition.enable_tag_override
+            && let Some(before) = before
+        {
+            wanted.tags.clone_from(&before.tags);
+        }
+        let jobs = Jobs::of(&definition.checks);
+        let checks = jobs.rows(&found.checks, Origin::File);
+        if before == Some(&wanted) && checks.iter().all(|check| found.checks.has(check)) {
+            return Ok(Outcome::Same);
+        }
+        self.register(Some(wanted), checks).await
+    }
+
+    async fn write_check(&self, definition: &CheckDefinition, found: &Found<'_>) -> Result<Outcome, ChecksError> {
+        let jobs = Jobs::of([definition]);
+        let checks = jobs.rows(&found.checks, Origin::File);
+        if checks.iter().all(|check| found.checks.has(check)) {
+            return Ok(Outcome::Same);
+        }
+        self.register(None, checks).await
+    }
+
+    async fn register(&self, service: Option<Service<'_>>, checks: Vec<Check<'_>>) -> Result<Outcome, ChecksError> {
+        let node = Node { name: &self.home.node, ..Node::default() };
+        let registration = Registration { node, skip_node_update: true, service, checks, replace_checks: false };
+        match self.home.catalog.write(&CatalogWrite::Register(registration)).await {
+            Ok(_) => Ok(Outcome::Written),
+            Err(why @ (CatalogError::Refused(_) | CatalogError::Denied { .. })) => {
+                Ok(Outcome::Refused(why.to_string()))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Removes the rows of deleted definitions. Not called while a file has a mistake, because its definitions are unknown then.
+    async fn remove_others(&self, definitions: &Definitions, found: &Found<'_>) -> Result<usize, ChecksError> {
+        let is_defined = |id: &String, check: &Check<'_>| {
+            let of_service = definitions.services.get(&lower(check.service_id));
+            definitions.checks.contains_key(id)
+                || of_service.is_some_and(|service| service.checks.iter().any(|check| lower(&check.id) == *id))
+        };
+        let services = found.services.iter().filter(|(_, row)| row.value.origin == Origin::File);
+        let gone_services: HashMap<&String, &str> = services
+            .filter(|(id, _)| !definitions.services.contains_key(*id))
+            .map(|(id, row)| (id, row.value.id))
+            .collect();
+        let checks = found.checks.0.iter().filter(|(_, check)| check.origin == Origin::File);
+        let gone_checks = checks
+            .filter(|(id, check)| !is_defined(id, check) && !gone_services.contains_key(&lower(check.service_id)));
+        let gone: Vec<(&str, &str)> =
+            gone_services.values().map(|id| (*id, "")).chain(gone_checks.map(|(_, check)| ("", check.id))).collect();
+        for together in gone.chunks(TOGETHER) {
+            let removed = together.iter().map(|(service_id, check_id)| async move {
+                let deregistration = Deregistration { node: &self.home.node, service_id, check_id };
+                self.home.catalog.write(&CatalogWrite::Deregister(deregistration)).await
+            });
+            join_all(removed).await.into_iter().collect::<Result<Vec<_>, _>>()?;
+        }
+        Ok(gone.len())
+    }
+}

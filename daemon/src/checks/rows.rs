@@ -1,0 +1,120 @@
+//! Converts definitions to rows of the catalog.
+
+use super::definition::{CheckDefinition, ServiceDefinition};
+use super::files::lower;
+use konsul_state::{Check, CheckStatus, DecodeError, HostRows, Origin, Service};
+use std::collections::BTreeMap;
+
+/// Ids of the checks that mark a service (followed by its id) or a host as in maintenance.
+pub(super) const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
+pub(super) const NODE_MAINTENANCE: &str = "_node_maintenance";
+
+/// Returns whether this check says that its host or its service is in maintenance.
+pub(crate) fn is_maintenance(check: &Check<'_>) -> bool {
+    check.id == NODE_MAINTENANCE || check.id.starts_with(SERVICE_MAINTENANCE)
+}
+
+/// Returns whether the agent of the host maintains this row, because it was registered with that agent.
+pub(super) fn is_own(origin: Origin) -> bool {
+    matches!(origin, Origin::Agent | Origin::File)
+}
+
+pub(super) fn service(definition: &ServiceDefinition, origin: Origin) -> Service<'_> {
+    let addresses = definition.tagged_addresses.iter();
+    Service {
+        id: &definition.id,
+        name: &definition.name,
+        tags: definition.tags.as_ref().map(|tags| tags.iter().map(String::as_str).collect()),
+        address: &definition.address,
+        port: definition.port,
+        tagged_addresses: (!definition.tagged_addresses.is_empty())
+            .then(|| addresses.map(|(name, tagged)| (name.as_str(), tagged.address.as_str(), tagged.port)).collect()),
+        meta: Some(definition.meta.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()),
+        weight_passing: definition.weights.passing,
+        weight_warning: definition.weights.warning,
+        enable_tag_override: definition.enable_tag_override,
+        origin,
+    }
+}
+
+/// Checks with their jobs in the stored form.
+pub(super) struct Jobs<'d>(Vec<(&'d CheckDefinition, String)>);
+
+impl<'d> Jobs<'d> {
+    pub(super) fn of(definitions: impl IntoIterator<Item = &'d CheckDefinition>) -> Jobs<'d> {
+        Jobs(definitions.into_iter().map(|definition| (definition, definition.job.encode())).collect())
+    }
+
+    /// Returns the rows. An existing check keeps its status, because registering a service again does not change its health.
+    pub(super) fn rows<'r>(&'r self, known: &Known<'r>, origin: Origin) -> Vec<Check<'r>> {
+        let row = |(definition, job): &'r (&'d CheckDefinition, String)| {
+            let before = known.0.get(&lower(&definition.id));
+            let before = before.filter(|check| check.service_id.eq_ignore_ascii_case(&definition.service_id));
+            let (status, output) = match before {
+                Some(check) => (check.status, check.output),
+                None => (definition.status.unwrap_or(CheckStatus::Critical), ""),
+            };
+            Check {
+                id: &definition.id,
+                name: &definition.name,
+                status,
+                notes: &definition.notes,
+                output,
+                service_id: &definition.service_id,
+                kind: definition.job.probe.kind(),
+                job,
+                origin,
+                ..Check::default()
+            }
+        };
+        self.0.iter().map(row).collect()
+    }
+}
+
+/// The checks of this host in the catalog, by id.
+pub(super) struct Known<'r>(pub(super) BTreeMap<String, Check<'r>>);
+
+impl<'r> Known<'r> {
+    pub(super) fn of(host: &'r HostRows) -> Result<Known<'r>, DecodeError> {
+        Ok(Known(host.checks()?.into_iter().map(|row| (lower(row.value.id), row.value)).collect()))
+    }
+
+    /// Returns whether the catalog already has an equal check.
+    pub(super) fn has(&self, check: &Check<'_>) -> bool {
+        self.0.get(&lower(check.id)).is_some_and(|known| {
+            // The catalog fills in these fields from the service.
+            let filled = Check {
+                node: known.node,
+                service_name: known.service_name,
+                service_tags: known.service_tags.clone(),
+                ..check.clone()
+            };
+            *known == filled
+        })
+    }
+}
+
+/// Returns the check that marks a service as in maintenance, or the host if `service_id` is empty.
+pub(super) fn maintenance<'r>(id: &'r str, service_id: &'r str, reason: &'r str) -> Check<'r> {
+    let (name, usual) = if service_id.is_empty() {
+        (
+            "Node Maintenance Mode",
+            "Maintenance mode is enabled for this node, but no reason was provided. This is a default message.",
+        )
+    } else {
+        (
+            "Service Maintenance Mode",
+            "Maintenance mode is enabled for this service, but no reason was provided. This is a default message.",
+        )
+    };
+    Check {
+        id,
+        name,
+        status: CheckStatus::Critical,
+        notes: if reason.is_empty() { usual } else { reason },
+        service_id,
+        kind: "maintenance",
+        origin: Origin::Agent,
+        ..Check::default()
+    }
+}

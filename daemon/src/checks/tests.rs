@@ -1,0 +1,401 @@
+//! Tests the agent with a real state, but without a cluster.
+
+use super::*;
+use crate::storage::Scratch;
+use crate::watch::Watches;
+use futures_util::future::BoxFuture;
+use konsul_state::{
+    Command, FormCluster, Index, Proposal, SERF_HEALTH, StateError, Times, VERSION_OF_SESSIONS, View, stamp,
+};
+use std::collections::BTreeMap;
+
+/// A catalog that applies commands one after the other.
+struct OneState {
+    scratch: Scratch,
+    watches: Watches,
+    index: Mutex<u64>,
+    dir: tempfile::TempDir,
+}
+
+impl OneState {
+    fn new() -> Arc<OneState> {
+        let dir = tempfile::tempdir().unwrap();
+        let scratch = Scratch::make(dir.path()).unwrap();
+        let state = OneState { scratch, watches: Watches::new(), index: Mutex::default(), dir };
+        let mut form = Vec::new();
+        Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_OF_SESSIONS }).encode(&mut form);
+        state.apply(&form);
+        Arc::new(state)
+    }
+
+    fn apply(&self, command: &[u8]) -> (konsul_state::Outcome, Index) {
+        let mut last = self.index.lock().unwrap();
+        *last += 1;
+        let index = Index::new(*last);
+        let mut batch = self.scratch.store().batch().unwrap();
+        let outcome = batch.apply(index, &stamp(Times::default(), command)).unwrap();
+        self.watches.publish(index, &batch.commit().unwrap());
+        (outcome, index)
+    }
+
+    /// Creates a state with the host of the agent, as the leader registers it.
+    fn with_host() -> Arc<OneState> {
+        let state = OneState::new();
+        let node = Node { name: "n1", address: "10.0.0.1", ..Node::default() };
+        let host = Registration { node, ..Registration::default() };
+        let mut command = Vec::new();
+        CatalogWrite::Register(host).encode(&mut command);
+        state.apply(&command);
+        state
+    }
+
+    fn read<T>(&self, read: impl FnOnce(&View) -> Result<T, StateError>) -> Result<T, CatalogError> {
+        self.scratch.store().view().and_then(|view| read(&view)).map_err(|error| CatalogError::Failed(error.into()))
+    }
+
+    fn status(&self, id: &str) -> Option<(CheckStatus, String)> {
+        let view = self.scratch.store().view().unwrap();
+        let row = view.check("n1", id).unwrap()?;
+        Some((row.value.status, row.value.output.to_owned()))
+    }
+}
+
+impl Catalog for OneState {
+    fn host<'c>(&'c self, name: &'c str) -> BoxFuture<'c, Result<HostRows, CatalogError>> {
+        Box::pin(async move { self.read(|view| view.host(name)) })
+    }
+
+    fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<Written, CatalogError>> {
+        Box::pin(async move {
+            let mut command = Vec::new();
+            write.encode(&mut command);
+            let (outcome, index) = self.apply(&command);
+            let was_there = CatalogWrite::outcome(outcome)?;
+            Ok(Written { was_there, index })
+        })
+    }
+
+    fn part<'c>(&'c self, name: &'c str, part: &'c Part) -> BoxFuture<'c, Result<HostRows, CatalogError>> {
+        Box::pin(async move { self.read(|view| part.read(view, name)) })
+    }
+
+    fn changes(&self, host: &str) -> Box<dyn Changes> {
+        subscribe(&self.watches, host)
+    }
+
+    fn changes_of(&self, host: &str, service: Option<&str>) -> Box<dyn Changes> {
+        subscribe_to(&self.watches, host, service)
+    }
+}
+
+/// An agent that runs until this value is dropped.
+struct Running {
+    agent: HostChecks,
+    stop: CancellationToken,
+    task: Option<tokio::task::JoinHandle<()>>,
+}
+
+impl Running {
+    fn start(state: &Arc<OneState>, services_dir: &std::path::Path, scripts: ScriptChecks) -> Running {
+        let config = AgentConfig { services_dir: services_dir.to_owned(), scripts, host_meta: Vec::new() };
+        let catalog: Arc<dyn Catalog> = Arc::clone(state) as _;
+        let reload = crate::shutdown::hangups().unwrap().requests();
+        let deadlines = state.dir.path().join("ttl-checks.json");
+        let host = CheckedHost { catalog, node: "n1".to_owned(), hold: Duration::from_secs(5), reload, deadlines };
+        let (agent, task) = HostChecks::new(host, config, AgentMetrics::default());
+        let stop = CancellationToken::new();
+        Running { agent, task: Some(tokio::spawn(task.run(stop.clone()))), stop }
+    }
+
+    async fn stop(mut self) {
+        self.stop.cancel();
+        self.task.take().unwrap().await.unwrap();
+    }
+}
+
+fn service(text: &str) -> ServiceDefinition {
+    ServiceDefinition::parse(text.as_bytes()).unwrap()
+}
+
+async fn until(what: &str, is_so: impl Fn() -> bool) {
+    let end = Instant::now() + Duration::from_secs(20);
+    while !is_so() {
+        assert!(Instant::now() < end, "{what}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+const NOWHERE: &str = "/nonexistent/services.d";
+
+#[tokio::test]
+async fn a_check_and_its_status_outlive_a_restart_of_the_agent() {
+    let state = OneState::with_host();
+    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let web = service(r#"{"Name":"web","Check":{"TTL":"1h","Notes":"n"}}"#);
+    running.agent.register_service(&web, false).await.unwrap();
+    assert_eq!(state.status("service:web"), Some((CheckStatus::Critical, String::new())));
+    running.agent.report("service:web", CheckStatus::Passing, "good").await.unwrap();
+    assert_eq!(state.status("service:web"), Some((CheckStatus::Passing, "good".to_owned())));
+    running.stop().await;
+
+    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    running.agent.report("service:web", CheckStatus::Passing, "better").await.unwrap();
+    let written = state.status("service:web");
+    assert_eq!(written, Some((CheckStatus::Passing, "good".to_owned())), "other output alone is written later");
+    let own = running.agent.own().await.unwrap();
+    assert_eq!(own.checks().unwrap()[0].value.output, "better", "and shown at once");
+    // Clients register again when they start.
+    running.agent.register_service(&web, true).await.unwrap();
+    assert_eq!(state.status("service:web").unwrap().0, CheckStatus::Passing);
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_ttl_check_is_critical_when_no_client_reports() {
+    let state = OneState::with_host();
+    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let check = CheckDefinition::parse(br#"{"Name":"beat","TTL":"200ms","Status":"passing"}"#).unwrap();
+    running.agent.register_check(&check).await.unwrap();
+    until("it expires", || state.status("beat") == Some((CheckStatus::Critical, "TTL expired".to_owned()))).await;
+    running.agent.report("beat", CheckStatus::Passing, "back").await.unwrap();
+    let expired = "TTL expired (last output before timeout follows): back".to_owned();
+    until("it expires again", || state.status("beat") == Some((CheckStatus::Critical, expired.clone()))).await;
+    let unknown = running.agent.report("none", CheckStatus::Passing, "").await.unwrap_err();
+    assert!(matches!(unknown, ChecksError::NoCheck { .. }), "{unknown}");
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_tcp_check_follows_its_server_and_an_alias_follows_the_check() {
+    let state = OneState::with_host();
+    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = server.local_addr().unwrap();
+    let text = format!(r#"{{"Name":"web","Check":{{"TCP":"{address}","Interval":"1s"}}}}"#);
+    running.agent.register_service(&service(&text), false).await.unwrap();
+    let alias = CheckDefinition::parse(br#"{"Name":"alias","AliasService":"web"}"#).unwrap();
+    running.agent.register_check(&alias).await.unwrap();
+    let both =
+        |status| ["service:web", "alias"].iter().all(|id| state.status(id).is_some_and(|found| found.0 == status));
+    until("both pass", || both(CheckStatus::Passing)).await;
+    drop(server);
+    until("both are critical", || both(CheckStatus::Critical)).await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn files_are_a_desired_state() {
+    let (state, dir) = (OneState::with_host(), tempfile::tempdir().unwrap());
+    let file = dir.path().join("db.hcl");
+    std::fs::write(&file, "service {\n  name = \"db\"\n  port = 5432\n  check {\n    ttl = \"1h\"\n  }\n}\n").unwrap();
+    let running = Running::start(&state, dir.path(), ScriptChecks::Off);
+    let port = || {
+        let view = state.scratch.store().view().unwrap();
+        view.service("n1", "db").unwrap().map(|row| row.value.port)
+    };
+    until("the service is registered", || port() == Some(5432)).await;
+    running.agent.report("service:db", CheckStatus::Passing, "").await.unwrap();
+
+    // A file with a mistake changes nothing, and the mistake is reported.
+    std::fs::write(&file, "service {\n  name = \"db\"\n  prot = 1\n}\n").unwrap();
+    assert_eq!(running.agent.reload()[0].line, 3);
+    std::fs::write(dir.path().join("other.json"), r#"{"service":{"name":"other"}}"#).unwrap();
+    running.agent.reload();
+    until("the right file is used", || state.scratch.store().view().unwrap().service("n1", "other").unwrap().is_some())
+        .await;
+    assert_eq!(port(), Some(5432));
+
+    std::fs::write(&file, "service {\n  name = \"db\"\n  port = 5433\n  check {\n    ttl = \"1h\"\n  }\n}\n").unwrap();
+    assert!(running.agent.reload().is_empty());
+    until("the port changes", || port() == Some(5433)).await;
+    assert_eq!(state.status("service:db").unwrap().0, CheckStatus::Passing, "the check keeps its status");
+
+    std::fs::remove_file(&file).unwrap();
+    running.agent.reload();
+    until("the service goes with its file", || port().is_none()).await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn maintenance_is_a_critical_check_that_stays_when_the_service_is_registered_again() {
+    let state = OneState::with_host();
+    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let web = service(r#"{"Name":"web"}"#);
+    running.agent.register_service(&web, false).await.unwrap();
+    running.agent.maintain_service("web", Some("why")).await.unwrap();
+    running.agent.maintain_service("web", Some("another reason")).await.unwrap();
+    running.agent.register_service(&web, true).await.unwrap();
+    {
+        let view = state.scratch.store().view().unwrap();
+        let check = view.check("n1", "_service_maintenance:web").unwrap().unwrap().value;
+        assert_eq!((check.status, check.notes), (CheckStatus::Critical, "why"));
+    }
+    running.agent.maintain_service("web", None).await.unwrap();
+    assert_eq!(state.status("_service_maintenance:web"), None);
+    let unknown = running.agent.maintain_service("none", Some("")).await.unwrap_err();
+    assert!(matches!(unknown, ChecksError::NoService { .. }), "{unknown}");
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn programs_run_only_if_the_configuration_allows_it() {
+    let (state, dir) = (OneState::with_host(), tempfile::tempdir().unwrap());
+    let script = r#"{"name":"s","args":["/bin/sh","-c","echo ran"],"interval":"1s"}"#;
+    std::fs::write(dir.path().join("s.json"), format!("{{\"check\":{script}}}")).unwrap();
+    let check = CheckDefinition::parse(script.replace("\"s\"", "\"api\"").as_bytes()).unwrap();
+    let running = Running::start(&state, dir.path(), ScriptChecks::Off);
+    until("the check says why it is not carried out", || {
+        state.status("s").is_some_and(|(_, output)| output.contains("agent.script_checks"))
+    })
+    .await;
+    assert!(matches!(running.agent.register_check(&check).await, Err(ChecksError::Scripts)));
+    running.stop().await;
+    let running = Running::start(&state, dir.path(), ScriptChecks::Files);
+    let ran = || state.status("s") == Some((CheckStatus::Passing, "ran\n".to_owned()));
+    until("the program of the file runs", ran).await;
+    // While the file has a mistake it defines nothing, but its check stays in the catalog.
+    let (right, file) = (std::fs::read(dir.path().join("s.json")).unwrap(), dir.path().join("s.json"));
+    std::fs::write(&file, "{").unwrap();
+    running.agent.reload();
+    running.stop().await;
+    let running = Running::start(&state, dir.path(), ScriptChecks::Files);
+    until("the program is refused", || state.status("s").is_some_and(|found| found.0 == CheckStatus::Critical)).await;
+    std::fs::write(&file, right).unwrap();
+    running.agent.reload();
+    until("the program runs again", ran).await;
+    assert!(matches!(running.agent.register_check(&check).await, Err(ChecksError::Scripts)));
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn two_alias_checks_of_a_host_do_not_keep_each_other_critical() {
+    let state = OneState::with_host();
+    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    for name in ["a", "b"] {
+        running.agent.register_service(&service(&format!(r#"{{"Name":"{name}"}}"#)), false).await.unwrap();
+        let alias = format!(r#"{{"Name":"alias-{name}","AliasService":"{name}"}}"#);
+        running.agent.register_check(&CheckDefinition::parse(alias.as_bytes()).unwrap()).await.unwrap();
+    }
+    let passes = |id| state.status(id).is_some_and(|found| found.0 == CheckStatus::Passing);
+    until("both pass", || passes("alias-a") && passes("alias-b")).await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_check_of_a_file_waits_for_its_service_and_stops_no_other() {
+    let (state, dir) = (OneState::with_host(), tempfile::tempdir().unwrap());
+    let check = |name: &str, of: &str| format!(r#"{{"check":{{"name":"{name}","service_id":"{of}","ttl":"1h"}}}}"#);
+    std::fs::write(dir.path().join("a.json"), check("early", "later")).unwrap();
+    std::fs::write(dir.path().join("b.json"), check("of-host", "")).unwrap();
+    let running = Running::start(&state, dir.path(), ScriptChecks::Off);
+    until("the other check is there", || state.status("of-host").is_some()).await;
+    let before = *state.index.lock().unwrap();
+    running.agent.refresh(None).await;
+    running.agent.refresh(None).await;
+    assert_eq!(*state.index.lock().unwrap(), before, "nothing is written for a check that has to wait");
+    running.agent.register_service(&service(r#"{"Name":"later"}"#), false).await.unwrap();
+    until("it is registered after its service", || state.status("early").is_some()).await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn checks_of_a_file_return_with_their_service() {
+    let (state, dir) = (OneState::with_host(), tempfile::tempdir().unwrap());
+    let text = r#"{"check":{"id":"alone","name":"c","service_id":"web","ttl":"1h"},"service":{"name":"db","check":{"ttl":"1h"}}}"#;
+    std::fs::write(dir.path().join("a.json"), text).unwrap();
+    let running = Running::start(&state, dir.path(), ScriptChecks::Off);
+    let has = |id: &str| state.status(id).is_some();
+    until("the service of the file is registered", || has("service:db")).await;
+    for round in 1..=3 {
+        for (service_id, check) in [("web", "alone"), ("db", "service:db")] {
+            running.agent.deregister_service(service_id).await.unwrap();
+            running.agent.refresh(None).await;
+            assert!(!has(check), "{check}, round {round}: a service that a client deregisters stays away");
+            let text = format!(r#"{{"Name":"{service_id}","Port":1}}"#);
+            running.agent.register_service(&service(&text), true).await.unwrap();
+            until(&format!("{check} comes back in round {round}"), || has(check)).await;
+        }
+    }
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_restart_does_not_prolong_a_ttl() {
+    let state = OneState::with_host();
+    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    for name in ["short", "long"] {
+        let check = format!(r#"{{"Name":"{name}","TTL":"1h","Status":"passing"}}"#);
+        running.agent.register_check(&CheckDefinition::parse(check.as_bytes()).unwrap()).await.unwrap();
+    }
+    running.stop().await;
+    let file = state.dir.path().join("ttl-checks.json");
+    let mut ends: BTreeMap<String, u64> = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
+    assert_eq!(ends.keys().collect::<Vec<_>>(), ["long", "short"]);
+    // The program has not reported for nearly an hour.
+    *ends.get_mut("short").unwrap() -= 3_600_000 - 10;
+    std::fs::write(&file, serde_json::to_vec(&ends).unwrap()).unwrap();
+    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    until("it expires", || state.status("short").unwrap().0 == CheckStatus::Critical).await;
+    assert_eq!(state.status("long").unwrap().0, CheckStatus::Passing);
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn checks_that_hang_do_not_delay_others() {
+    let state = OneState::with_host();
+    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = silent.local_addr().unwrap();
+    let hangs = |n| format!(r#"{{"CheckID":"h{n}","HTTP":"http://{address}/","Interval":"1s","Timeout":"1h"}}"#);
+    let hanging: Vec<String> = (0..100).map(hangs).collect();
+    let text = format!(r#"{{"Name":"hangs","Checks":[{}]}}"#, hanging.join(","));
+    running.agent.register_service(&service(&text), false).await.unwrap();
+    let mut connections = Vec::new();
+    while connections.len() < 100 {
+        // Every check runs its probe now.
+        connections.push(tokio::time::timeout(Duration::from_secs(20), silent.accept()).await.unwrap().unwrap());
+    }
+    let text = format!(r#"{{"Name":"web","Check":{{"TCP":"{address}","Interval":"1s"}}}}"#);
+    running.agent.register_service(&service(&text), false).await.unwrap();
+    until("it passes", || state.status("service:web").unwrap().0 == CheckStatus::Passing).await;
+    running.stop().await;
+}
+
+/// Writes the check by which the leader reports whether the host is alive.
+async fn report_host(state: &OneState, status: CheckStatus) {
+    let serf = Check { id: SERF_HEALTH, name: "s", status, origin: Origin::Cluster, ..Check::default() };
+    let node = Node { name: "n1", address: "10.0.0.1", ..Node::default() };
+    let registration = Registration { node, checks: vec![serf], ..Registration::default() };
+    state.write(&CatalogWrite::Register(registration)).await.unwrap();
+}
+
+#[tokio::test]
+async fn after_a_silence_all_checks_run_at_once() {
+    let state = OneState::with_host();
+    let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let all = |status| (0..8).all(|n| state.status(&format!("service:web{n}")).unwrap().0 == status);
+    for n in 0..8 {
+        let address = server.local_addr().unwrap();
+        let text = format!(r#"{{"Name":"web{n}","Check":{{"TCP":"{address}","Interval":"60s"}}}}"#);
+        running.agent.register_service(&service(&text), false).await.unwrap();
+    }
+    until("they pass", || all(CheckStatus::Passing)).await;
+    running.stop().await;
+    drop(server);
+    report_host(&state, CheckStatus::Critical).await;
+    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    until("they are critical", || all(CheckStatus::Critical)).await;
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn clients_cannot_register_the_check_of_the_member() {
+    let state = OneState::with_host();
+    report_host(&state, CheckStatus::Passing).await;
+    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let web = service(r#"{"Name":"web","Check":{"CheckID":"SerfHealth","TTL":"1h"}}"#);
+    let refused = running.agent.register_service(&web, false).await.unwrap_err();
+    assert!(matches!(refused, ChecksError::OfCluster { .. }), "{refused}");
+    running.stop().await;
+}

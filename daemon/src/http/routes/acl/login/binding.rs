@@ -1,0 +1,234 @@
+//! `binding-rule`: the roles and identities that a client gets when it logs in.
+
+use super::method;
+use crate::go_format::object::{self, Members, Object};
+use crate::http::context::{ApiRequest, Context};
+use crate::http::filter::{Filter, LOGIN};
+use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::protocol::upload::Upload;
+use crate::http::routes::acl::{absent, answered, change, current, id_in_path, id_text, listed, text};
+use konsul_api::acl::BindingRule;
+use konsul_state::{AclBindTo, AclBinding, AclWrite, Row, View};
+use serde_json::Value;
+use uuid::Uuid;
+
+const KINDS: [(&str, AclBindTo); 3] =
+    [("service", AclBindTo::Service), ("role", AclBindTo::Role), ("node", AclBindTo::Node)];
+
+impl Object<'_> for BindingRule {
+    const NAME: &'static str = "ACLBindingRule";
+
+    fn members(&mut self, list: &mut Members<'_>) {
+        list.member("ID", &mut self.id, "The id of the rule that is updated.");
+        list.member("Description", &mut self.description, "A description for operators.");
+        list.member("AuthMethod", &mut self.auth_method, "The auth method that the rule belongs to.");
+        list.member("Selector", &mut self.selector, "Which logins it is for: `value.team == \"web\"`. Default: all.");
+        list.one_of("BindType", &mut self.bind_type, &KINDS.map(|(word, _)| word), "What the client becomes.");
+        list.member("BindName", &mut self.bind_name, "Its name. It may contain claims: `app-${value.team}`.");
+        list.ignored::<u64>(&["CreateIndex", "ModifyIndex"]);
+        list.require(&["AuthMethod", "BindType", "BindName"]);
+    }
+}
+
+fn shown(row: &Row<AclBinding<'_>>) -> BindingRule {
+    let AclBinding { id, description, method, selector, to, name } = row.value;
+    let kind = KINDS.iter().find(|(_, kind)| *kind == to).map(|(word, _)| (*word).to_owned());
+    BindingRule {
+        id: id_text(id),
+        description: description.to_owned(),
+        auth_method: method.to_owned(),
+        selector: selector.to_owned(),
+        bind_type: kind.unwrap_or_default(),
+        bind_name: name.to_owned(),
+        create_index: row.create_index.get(),
+        modify_index: row.modify_index.get(),
+    }
+}
+
+/// The result of one binding rule for a client that logs in.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Bound {
+    pub(super) to: AclBindTo,
+    pub(super) name: String,
+}
+
+/// Returns what the binding rules of this auth method grant to a client with these claims.
+pub(super) fn bound(view: &View, method: &str, identity: &Value) -> Result<Vec<Bound>, ApiError> {
+    let element = identity.to_string();
+    let mut all = Vec::new();
+    for row in view.acl_bindings()?.iter().filter(|row| row.value.method == method) {
+        let AclBinding { selector, to, name, .. } = row.value;
+        if !selector.is_empty() && !self::selector(selector)?.accepts(element.as_bytes()) {
+            continue;
+        }
+        let parts = parts(name).map_err(|why| ApiError::refused(format!("cannot compute bind name: {why}")))?;
+        let name: String = parts.iter().map(|part| part.text(identity)).collect();
+        if !is_name(&name) {
+            return Err(ApiError::refused(format!("computed bind name is invalid: {name:?}")));
+        }
+        all.push(Bound { to, name });
+    }
+    Ok(all)
+}
+
+fn selector(text: &str) -> Result<Filter, ApiError> {
+    Filter::new(text, LOGIN).map_err(|why| ApiError::refused(format!("invalid Binding Rule: invalid Selector: {why}")))
+}
+
+/// Checks a name that a rule has computed, by the rule for names of services and hosts. Role names have no other characters either.
+fn is_name(name: &str) -> bool {
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    !name.is_empty() && name.len() <= 255 && name.chars().all(is_valid)
+}
+
+/// One part of a bind name, which may contain claims.
+#[derive(Debug, PartialEq, Eq)]
+enum Part<'n> {
+    Text(&'n str),
+    /// `${value.…}`.
+    Claim(&'n str),
+}
+
+impl Part<'_> {
+    fn text(&self, identity: &Value) -> String {
+        match self {
+            Part::Text(text) => (*text).to_owned(),
+            Part::Claim(name) => identity["value"][*name].as_str().unwrap_or_default().to_owned(),
+        }
+    }
+}
+
+fn parts(name: &str) -> Result<Vec<Part<'_>>, String> {
+    let (mut parts, mut rest) = (Vec::new(), name);
+    while let Some((text, tail)) = rest.split_once("${") {
+        let (inner, tail) = tail.split_once('}').ok_or_else(|| format!("{name:?} has a ${{ without its }}"))?;
+        let claim = inner.trim().strip_prefix("value.").filter(|claim| !claim.is_empty());
+        let claim = claim.ok_or_else(|| format!("${{{inner}}} is not supported; write ${{value.NAME}}"))?;
+        parts.extend([Part::Text(text), Part::Claim(claim)]);
+        rest = tail;
+    }
+    parts.push(Part::Text(rest));
+    Ok(parts)
+}
+
+pub(super) async fn read(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let view = current(context).await?;
+    let id = id_in_path(request.rest).map_err(|_unknown| absent())?;
+    let found = view.acl_binding(&id)?.ok_or_else(absent)?;
+    answered(context, request, &view, &shown(&found))
+}
+
+pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let view = current(context).await?;
+    let method = request.query.given("authmethod").map(<[u8]>::to_vec);
+    let list = move |view: &View| {
+        let rows = view.acl_bindings()?;
+        let is_wanted = |method: &Vec<u8>, row: &Row<AclBinding<'_>>| method == row.value.method.as_bytes();
+        let wanted = rows.iter().filter(|row| method.as_ref().is_none_or(|method| is_wanted(method, row)));
+        Ok(wanted.map(shown).collect())
+    };
+    listed(context, request, view, list).await
+}
+
+pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let wanted: BindingRule = object::read(&text(context, body).await?)?;
+    if !wanted.id.is_empty() {
+        return Err(ApiError::refused("Cannot specify the ID when creating a new Binding Rule"));
+    }
+    put(context, request, &wanted, Uuid::new_v4().into_bytes(), true).await
+}
+
+pub(super) async fn update(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let wanted: BindingRule = object::read(&text(context, body).await?)?;
+    let id = id_in_path(request.rest)?;
+    if !wanted.id.is_empty() && !wanted.id.eq_ignore_ascii_case(&id_text(id)) {
+        return Err(ApiError::bad_request("Binding Rule ID in URL and payload do not match"));
+    }
+    if current(context).await?.acl_binding(&id)?.is_none() {
+        return Err(ApiError::refused(format!("Invalid Binding Rule: cannot find binding rule {}", id_text(id))));
+    }
+    put(context, request, &wanted, id, false).await
+}
+
+async fn put(
+    context: &Context,
+    request: &ApiRequest<'_>,
+    wanted: &BindingRule,
+    id: [u8; 16],
+    is_new: bool,
+) -> ApiResult {
+    let invalid = |why: String| ApiError::refused(format!("Invalid Binding Rule: {why}"));
+    let kind = KINDS.iter().find(|(word, _)| *word == wanted.bind_type).map(|(_, kind)| *kind);
+    let to = kind.ok_or_else(|| invalid("BindType is service, role or node".to_owned()))?;
+    if !wanted.selector.is_empty() {
+        selector(&wanted.selector)?;
+    }
+    let parts = parts(&wanted.bind_name).map_err(invalid)?;
+    {
+        let view = current(context).await?;
+        let (method, _, _) = method::ready(&view, &wanted.auth_method)?
+            .ok_or_else(|| invalid(format!("the auth method {:?} does not exist", wanted.auth_method)))?;
+        let known: Vec<&str> = method.value_names().collect();
+        for part in &parts {
+            if let Part::Claim(name) = part
+                && !known.contains(name)
+            {
+                return Err(invalid(format!("the auth method maps no claim to {name:?}; see its ClaimMappings")));
+            }
+        }
+    }
+    let example: String = parts.iter().map(|part| if let Part::Text(text) = part { text } else { "x" }).collect();
+    if !is_name(&example) {
+        return Err(invalid(format!("BindName {:?} is not a valid name of a {}", wanted.bind_name, wanted.bind_type)));
+    }
+    let row = AclBinding {
+        id,
+        description: &wanted.description,
+        method: &wanted.auth_method,
+        selector: &wanted.selector,
+        to,
+        name: &wanted.bind_name,
+    };
+    let is_there = |view: &View| Ok(is_new || view.acl_binding(&id)?.is_some());
+    let what = format!("binding rule {} {}", id_text(id), if is_new { "created" } else { "changed" });
+    change(context, request, &AclWrite::Binding(row), what, is_there).await?;
+    let view = current(context).await?;
+    let found = view.acl_binding(&id)?.ok_or(ApiError::UnknownToken)?;
+    Ok(request.serialized(&shown(&found)))
+}
+
+/// Deletes a rule. Also returns true if the rule does not exist, as Consul does.
+pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    drop(current(context).await?);
+    let id = id_in_path(request.rest)?;
+    let what = format!("binding rule {} deleted", id_text(id));
+    change(context, request, &AclWrite::DeleteBinding(id), what, |_| Ok(true)).await?;
+    Ok(request.json(b"true".to_vec()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn names_may_have_claims_in_them() {
+        let identity = json!({ "value": { "team": "web", "n": "7" }, "list": {} });
+        let name = |text| parts(text).unwrap().iter().map(|part| part.text(&identity)).collect::<String>();
+        assert_eq!(name("app-${value.team}-${ value.n }"), "app-web-7");
+        assert_eq!(name("plain"), "plain");
+        assert_eq!(name("${value.none}"), "");
+        assert!(parts("${value.team").is_err() && parts("${list.x}").is_err() && parts("${value.}").is_err());
+    }
+
+    #[test]
+    fn selectors_are_about_claims() {
+        let identity = json!({ "value": { "team": "web" }, "list": { "groups": ["ops"] } }).to_string();
+        let accepts = |text| selector(text).unwrap().accepts(identity.as_bytes());
+        for text in ["value.team == web", "ops in list.groups", "\"team\" in value", "\"none\" not in value"] {
+            assert!(accepts(text), "{text}");
+        }
+        assert!(!accepts("value.team == db") && !accepts("\"none\" in value"));
+        assert!(selector("team == web").is_err());
+    }
+}

@@ -1,0 +1,160 @@
+//! Login and logout.
+
+use super::binding::{self, Bound};
+use super::method;
+use crate::acl::{LoginError, Method};
+use crate::cluster::audit::event;
+use crate::go_format::object::{self, Members, Object};
+use crate::http::audited;
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::protocol::upload::Upload;
+use crate::http::rights;
+use crate::http::routes::acl::token::{secret, shown};
+use crate::http::routes::acl::{current, text};
+use crate::telemetry::chain;
+use konsul_api::acl::{Login, Token};
+use konsul_api::sync::lock;
+use konsul_state::{ANONYMOUS, AclBindTo, AclToken, AclWrite, Identities, NodeIdentity, ServiceIdentity, View};
+use serde_json::{Map, Value};
+use uuid::Uuid;
+
+impl Object<'_> for Login {
+    const NAME: &'static str = "ACLLoginParams";
+
+    fn members(&mut self, list: &mut Members<'_>) {
+        list.member("AuthMethod", &mut self.auth_method, "The name of the auth method.");
+        list.member("BearerToken", &mut self.bearer_token, "A token (JWT) that the issuer of the method has signed.");
+        list.member("Meta", &mut self.meta, "Metadata for operators. It becomes a part of the token's description.");
+        list.require(&["AuthMethod", "BearerToken"]);
+    }
+}
+
+pub(super) async fn login(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let wanted: Login = object::read(&text(context, body).await?)?;
+    let made = enter(context, request, &wanted).await;
+    if let Err(error) = &made {
+        context.cluster.audit.not_logged_in(
+            event::ACL_LOGIN,
+            &request.client.to_string(),
+            &wanted.auth_method,
+            &error.to_string(),
+        );
+    }
+    Ok(secret(request, &made?))
+}
+
+/// Verifies the signed token and creates an access token.
+async fn enter(context: &Context, request: &ApiRequest<'_>, wanted: &Login) -> Result<Token, ApiError> {
+    let found = method::ready(&current(context).await?, &wanted.auth_method)?;
+    let (method, ttl, is_global) = found.ok_or(ApiError::UnknownToken)?;
+    let claims = match own_claims(context, &method, &wanted.bearer_token)? {
+        Some(claims) => Ok(claims),
+        None => context.cluster.access.issuers().claims(&method, &wanted.bearer_token).await,
+    };
+    let claims = claims.map_err(|error| match error {
+        LoginError::Refused(_) => denied(&error.to_string()),
+        LoginError::Keys(_) => ApiError::refused(chain(&error)),
+    })?;
+    limit(context, &wanted.bearer_token)?;
+    let identity = method.identity(&claims).map_err(|why| denied(&why))?;
+    let view = current(context).await?;
+    let bound = binding::bound(&view, &wanted.auth_method, &identity)?;
+    let (roles, identities) = given(&view, &bound, request.datacenter)?;
+    if roles.is_empty() && identities == Identities::default() {
+        return Err(denied(&format!("no binding rule of {:?} matches this token", wanted.auth_method)));
+    }
+    let (accessor, secret_id) = (Uuid::new_v4(), Uuid::new_v4().to_string());
+    let created_ms = context.host.clock.wall().as_millis();
+    let description = describe(wanted);
+    let row = AclToken {
+        accessor: accessor.into_bytes(),
+        secret: rights::hash(secret_id.as_bytes()),
+        description: &description,
+        roles,
+        identities,
+        is_local: !is_global,
+        created_ms,
+        expires_ms: if ttl.is_zero() { 0 } else { created_ms.saturating_add(konsul_api::time::millis(ttl)) },
+        method: &wanted.auth_method,
+        ..AclToken::default()
+    };
+    let token = shown(&view, &row)?;
+    drop(view);
+    let is_there =
+        |view: &View| view.acl_method(&wanted.auth_method)?.map_or(Err(ApiError::UnknownToken), |_method| Ok(()));
+    let changes = context.changes(request).bound().for_anybody();
+    let made = changes.propose(&AclWrite::Token(row), |_, view| is_there(view)).await?;
+    audited::logged(context, request, event::ACL_LOGIN, format!("{} token {accessor}", wanted.auth_method));
+    let index = made.index.get();
+    Ok(Token { secret_id, create_index: index, modify_index: index, ..token })
+}
+
+/// Limits the logins with one signed token, because each login adds a row to the state. A client keeps its access token, so it needs few.
+fn limit(context: &Context, token: &str) -> Result<(), ApiError> {
+    let (proof, now) = (rights::hash(token.as_bytes()), context.host.clock.now());
+    let mut logins = lock(&context.logins);
+    if !logins.may_try(&proof, now) {
+        return Err(ApiError::TooManyLogins);
+    }
+    logins.failed(proof, now);
+    Ok(())
+}
+
+/// Returns the claims of a token that was issued by a tenant of this cluster, or `None` if the auth method trusts another issuer. The keys
+/// are in the state, which also shows whether the client has been disabled since.
+fn own_claims(context: &Context, method: &Method, token: &str) -> Result<Option<Map<String, Value>>, ApiError> {
+    let issuer = &context.cluster.issuer;
+    let Some((tenant, keys)) = method.address().map(|at| issuer.records().own_keys(at)).transpose()?.flatten() else {
+        return Ok(None);
+    };
+    let claims = method.claims(token, &keys).map_err(|error| denied(&LoginError::Refused(error).to_string()))?;
+    let client = claims.get("sub").and_then(Value::as_str).unwrap_or_default();
+    if !issuer.records().is_enabled(&tenant, client)? {
+        return Err(denied(&format!("the client {client:?} of the tenant {tenant:?} is disabled or deleted")));
+    }
+    Ok(Some(claims))
+}
+
+fn denied(why: &str) -> ApiError {
+    ApiError::forbidden(format!("Permission denied: {why}"))
+}
+
+fn describe(login: &Login) -> String {
+    let meta = serde_json::to_string(&login.meta).expect("texts only");
+    format!("token created via login{}", if login.meta.is_empty() { String::new() } else { format!(": {meta}") })
+}
+
+/// Returns the roles and identities that the binding rules grant. A role that does not exist yet grants nothing, as in Consul.
+fn given<'b>(
+    view: &View,
+    bound: &'b [Bound],
+    datacenter: &'b str,
+) -> Result<(Vec<[u8; 16]>, Identities<'b>), ApiError> {
+    let (mut roles, mut identities) = (Vec::new(), Identities::default());
+    for Bound { to, name } in bound {
+        match to {
+            AclBindTo::Role => roles.extend(view.acl_role_named(name)?),
+            AclBindTo::Service => identities.services.push(ServiceIdentity { name, datacenters: Vec::new() }),
+            AclBindTo::Node => identities.nodes.push(NodeIdentity { name, datacenter }),
+        }
+    }
+    roles.sort_unstable();
+    roles.dedup();
+    Ok((roles, identities))
+}
+
+pub(super) async fn logout(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let view = current(context).await?;
+    let accessor = context.cluster.access.guard(request.asker, &view)?.accessor();
+    let accessor = accessor.filter(|accessor| *accessor != ANONYMOUS).ok_or(ApiError::UnknownToken)?;
+    let is_of_login = view.acl_token(&accessor)?.is_some_and(|row| !row.value.method.is_empty());
+    drop(view);
+    if !is_of_login {
+        let text = "Permission denied: this token was not created by a login; delete it by its accessor".to_owned();
+        return Err(ApiError::forbidden(text));
+    }
+    context.cluster.consensus.propose(&AclWrite::DeleteToken(accessor)).await?;
+    audited::logged(context, request, event::ACL_LOGIN, format!("token {} logged out", Uuid::from_bytes(accessor)));
+    Ok(request.json(b"true".to_vec()))
+}

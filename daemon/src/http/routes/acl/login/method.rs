@@ -1,0 +1,164 @@
+//! `auth-method`: the issuers whose signed tokens are accepted at a login.
+
+use crate::acl::{Method, MethodConfig};
+use crate::go_format::duration;
+use crate::go_format::json as go;
+use crate::go_format::object::{self, JsonType as _, Members, Nanos, Object, Place, Wrong};
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::protocol::upload::Upload;
+use crate::http::routes::acl::token::TTL;
+use crate::http::routes::acl::{absent, answered, change, check_name, current, text};
+use crate::telemetry::chain;
+use konsul_api::acl::AuthMethod;
+use konsul_state::{AclMethod, AclWrite, Row, View};
+use serde_json::Value;
+use std::time::Duration;
+
+const JWT: &str = "jwt";
+const GLOBAL: &str = "global";
+
+impl Object<'_> for AuthMethod {
+    const NAME: &'static str = "ACLAuthMethod";
+
+    fn members(&mut self, list: &mut Members<'_>) {
+        list.member("Name", &mut self.name, "A unique name: letters, digits, - and _.");
+        list.one_of("Type", &mut self.kind, &[JWT], "The type of the method.");
+        list.member("DisplayName", &mut self.display_name, "A name for operators.");
+        list.member("Description", &mut self.description, "A description for operators.");
+        list.member_as::<Nanos, _>("MaxTokenTTL", &mut self.max_token_ttl, ttl_text, "A login's lifetime, to 24h.");
+        list.one_of("TokenLocality", &mut self.token_locality, &["local", GLOBAL], "Stored without effect.");
+        list.member_as::<MethodConfig, _>("Config", &mut self.config, config, "The issuer and the claims.");
+        list.ignored::<u64>(&["CreateIndex", "ModifyIndex"]);
+        list.require(&["Name", "Type", "Config"]);
+    }
+}
+
+/// Returns the configuration as it is stored. [`Method::parse`] checks it.
+fn config(value: go::Value<'_>, _: Place) -> Result<Value, Wrong> {
+    serde_json::from_slice(value.text()).map_err(|error| Wrong::invalid(value, error.to_string()))
+}
+
+/// Reads a duration, and converts a number of nanoseconds to text.
+fn ttl_text(value: go::Value<'_>, place: Place) -> Result<String, Wrong> {
+    if value.kind() != go::Kind::Number {
+        return String::read(value, place);
+    }
+    Ok(duration::text(Nanos::read(value, place)?.into()))
+}
+
+fn shown(row: &Row<AclMethod<'_>>) -> AuthMethod {
+    let AclMethod { name, display_name, description, ttl_ms, is_global, config } = row.value;
+    AuthMethod {
+        name: name.to_owned(),
+        kind: JWT.to_owned(),
+        display_name: display_name.to_owned(),
+        description: description.to_owned(),
+        max_token_ttl: if ttl_ms == 0 { String::new() } else { duration::text(Duration::from_millis(ttl_ms)) },
+        token_locality: if is_global { GLOBAL.to_owned() } else { String::new() },
+        config: serde_json::from_str(config).unwrap_or_default(),
+        create_index: row.create_index.get(),
+        modify_index: row.modify_index.get(),
+    }
+}
+
+/// Returns the auth method with this name, ready to verify tokens.
+pub(super) fn ready(view: &View, name: &str) -> Result<Option<(Method, Duration, bool)>, ApiError> {
+    let Some(row) = view.acl_method(name)? else { return Ok(None) };
+    let config: Value = serde_json::from_str(row.value.config).unwrap_or_default();
+    let method = Method::parse(&config).map_err(|why| ApiError::refused(format!("Invalid Auth Method: {why}")))?;
+    Ok(Some((method, Duration::from_millis(row.value.ttl_ms), row.value.is_global)))
+}
+
+fn name_in_path<'a>(request: &'a ApiRequest<'_>) -> Result<&'a str, ApiError> {
+    std::str::from_utf8(request.in_path("Missing auth method name")?).map_err(|_| absent())
+}
+
+pub(super) async fn read(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let view = current(context).await?;
+    let found = view.acl_method(name_in_path(request)?)?.ok_or_else(absent)?;
+    answered(context, request, &view, &shown(&found))
+}
+
+pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let view = current(context).await?;
+    let rows = view.acl_methods()?;
+    let without_config = |row| AuthMethod { config: Value::Null, ..shown(row) };
+    answered(context, request, &view, &rows.iter().map(without_config).collect::<Vec<_>>())
+}
+
+pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let wanted: AuthMethod = object::read(&text(context, body).await?)?;
+    if current(context).await?.acl_method(&wanted.name)?.is_some() {
+        let text = format!("Invalid Auth Method: An Auth Method with Name {:?} already exists", wanted.name);
+        return Err(ApiError::refused(text));
+    }
+    put(context, request, wanted, true).await
+}
+
+pub(super) async fn update(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let wanted: AuthMethod = object::read(&text(context, body).await?)?;
+    let name = name_in_path(request)?;
+    if !wanted.name.is_empty() && wanted.name != name {
+        return Err(ApiError::bad_request("Auth Method Name in URL and payload do not match"));
+    }
+    if current(context).await?.acl_method(name)?.is_none() {
+        return Err(ApiError::refused(format!("Invalid Auth Method: cannot find auth method {name}")));
+    }
+    put(context, request, AuthMethod { name: name.to_owned(), ..wanted }, false).await
+}
+
+fn ttl(text: &str) -> Result<Duration, ApiError> {
+    if text.is_empty() {
+        return Ok(Duration::ZERO);
+    }
+    let nanos = duration::parse(text).map_err(|why| ApiError::refused(format!("Invalid Auth Method: {why}")))?;
+    let ttl = Duration::from_nanos(u64::try_from(nanos).unwrap_or(1));
+    if ttl.is_zero() || TTL.contains(&ttl) {
+        return Ok(ttl);
+    }
+    Err(ApiError::refused(format!("Invalid Auth Method: MaxTokenTTL {text} is not between 1m0s and 24h0m0s")))
+}
+
+async fn put(context: &Context, request: &ApiRequest<'_>, wanted: AuthMethod, is_new: bool) -> ApiResult {
+    check_name("Auth Method", &wanted.name)?;
+    let invalid = |why: String| ApiError::refused(format!("Invalid Auth Method: {why}"));
+    if wanted.kind != JWT && (is_new || !wanted.kind.is_empty()) {
+        return Err(invalid(format!("Type {:?} is not supported; use {JWT:?}", wanted.kind)));
+    }
+    if !["", "local", GLOBAL].contains(&wanted.token_locality.as_str()) {
+        return Err(invalid("TokenLocality is \"local\" or \"global\"".to_owned()));
+    }
+    let ttl = ttl(&wanted.max_token_ttl)?;
+    let method = Method::parse(&wanted.config).map_err(invalid)?;
+    // A wrong address or key is reported now, not at the first login. Nomad's command looks for this text.
+    let is_own =
+        method.address().map(|at| context.cluster.issuer.records().own_keys(at)).transpose()?.flatten().is_some();
+    if !is_own && let Err(error) = context.cluster.access.issuers().try_out(&method).await {
+        return Err(invalid(format!("error checking {}: {}", method.source(), chain(&error))));
+    }
+    let config = wanted.config.to_string();
+    let row = AclMethod {
+        name: &wanted.name,
+        display_name: &wanted.display_name,
+        description: &wanted.description,
+        ttl_ms: konsul_api::time::millis(ttl),
+        is_global: wanted.token_locality == GLOBAL,
+        config: &config,
+    };
+    let is_there = |view: &View| Ok(is_new || view.acl_method(&wanted.name)?.is_some());
+    let what = format!("auth method {} {}", wanted.name, if is_new { "created" } else { "changed" });
+    change(context, request, &AclWrite::Method(row), what, is_there).await?;
+    let view = current(context).await?;
+    let found = view.acl_method(&wanted.name)?.ok_or(ApiError::UnknownToken)?;
+    Ok(request.serialized(&shown(&found)))
+}
+
+/// Deletes an auth method. Also returns true if it does not exist, as Consul does.
+pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    drop(current(context).await?);
+    let name = name_in_path(request)?;
+    let what = format!("auth method {name} deleted, with the tokens of all who used it");
+    change(context, request, &AclWrite::DeleteMethod(name), what, |_| Ok(true)).await?;
+    Ok(request.json(b"true".to_vec()))
+}

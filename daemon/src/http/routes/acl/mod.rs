@@ -1,0 +1,235 @@
+//! `/v1/acl/*`: tokens, policies and roles, as in Consul 1.8, and the access control mode.
+
+mod body;
+mod bootstrap;
+mod linked;
+pub(crate) mod login;
+mod mode;
+mod named;
+mod policy;
+mod role;
+mod token;
+
+use crate::acl::Guard;
+use crate::cluster::audit::event;
+use crate::http::audited::Attempt;
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::protocol::headers;
+use crate::http::protocol::upload::{self, Limit, Upload};
+use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, RequestBody, Route, RouteBuilder};
+use crate::raft::Consistency;
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use konsul_api::acl::{Authorization, ModeRequest, Policy, Role};
+use konsul_state::{AclMode, AclWrite, Index, Level, Resource, StateError, View};
+use sha2::{Digest, Sha256};
+use uuid::Uuid;
+
+pub(crate) const ROUTES: &[Route] = &[
+    write(Method::Put, "/v1/acl/bootstrap", "Create the first token, which allows everything")
+        // Bootstrapping works only once, so it needs no token.
+        .acl(Acl::OwnToken)
+        .params(&[MODE, DC, PRETTY])
+        .body(RequestBody::optional_json::<body::BootstrapBody>())
+        .handler(Handler::Member(|context, request, body| Box::pin(bootstrap::bootstrap(context, request, body)))),
+    RouteBuilder::get("/v1/acl/token/{token}", "Read a token by its accessor, or `self`")
+        // Every client may read its own token.
+        .acl(Acl::OwnToken)
+        .params(&[TOKEN, EXPANDED, DC, PRETTY])
+        .handler(Handler::Member(|context, request, _| Box::pin(token::read(context, request)))),
+    read("/v1/acl/tokens", "List all tokens")
+        .handler(Handler::Member(|context, request, _| Box::pin(token::list(context, request)))),
+    write(Method::Put, "/v1/acl/token", "Create a token")
+        .params(&[SECRET_OF_ANOTHER, DC, PRETTY])
+        .body(RequestBody::json::<body::TokenBody>())
+        .handler(Handler::Member(|context, request, body| Box::pin(token::create(context, request, body)))),
+    write(
+        Method::Put,
+        "/v1/acl/token/{token}",
+        "Change a token; with `/clone` after its accessor, create a copy with the same rights",
+    )
+    .params(&[TOKEN, DC, PRETTY])
+    .body(RequestBody::json::<body::TokenBody>())
+    .handler(Handler::Member(|context, request, body| Box::pin(token::update(context, request, body)))),
+    write(Method::Delete, "/v1/acl/token/{token}", "Delete a token; afterwards, every node refuses it")
+        .params(&[TOKEN, DC, PRETTY])
+        .handler(Handler::Member(|context, request, _| Box::pin(token::delete(context, request)))),
+    read("/v1/acl/policy/{policy}", "Read a policy by its id, or by its name after `name/`")
+        .params(&[POLICY, DC, PRETTY])
+        .handler(Handler::Member(|context, request, _| Box::pin(named::read::<Policy>(context, request)))),
+    read("/v1/acl/policies", "List all policies")
+        .handler(Handler::Member(|context, request, _| Box::pin(named::list::<Policy>(context, request)))),
+    write(Method::Put, "/v1/acl/policy", "Create a policy")
+        .body(RequestBody::json::<body::PolicyBody>())
+        .handler(Handler::Member(|context, request, body| Box::pin(named::create::<Policy>(context, request, body)))),
+    write(Method::Put, "/v1/acl/policy/{policy}", "Change a policy")
+        .params(&[POLICY, DC, PRETTY])
+        .body(RequestBody::json::<body::PolicyBody>())
+        .handler(Handler::Member(|context, request, body| Box::pin(named::update::<Policy>(context, request, body)))),
+    write(Method::Delete, "/v1/acl/policy/{policy}", "Delete a policy; tokens lose the rights that they have by it")
+        .params(&[POLICY, DC, PRETTY])
+        .handler(Handler::Member(|context, request, _| Box::pin(named::delete::<Policy>(context, request)))),
+    read("/v1/acl/role/{role}", "Read a role by its id, or by its name after `name/`")
+        .params(&[ROLE, DC, PRETTY])
+        .handler(Handler::Member(|context, request, _| Box::pin(named::read::<Role>(context, request)))),
+    read("/v1/acl/roles", "List all roles")
+        .handler(Handler::Member(|context, request, _| Box::pin(named::list::<Role>(context, request)))),
+    write(Method::Put, "/v1/acl/role", "Create a role")
+        .body(RequestBody::json::<body::RoleBody>())
+        .handler(Handler::Member(|context, request, body| Box::pin(named::create::<Role>(context, request, body)))),
+    write(Method::Put, "/v1/acl/role/{role}", "Change a role")
+        .params(&[ROLE, DC, PRETTY])
+        .body(RequestBody::json::<body::RoleBody>())
+        .handler(Handler::Member(|context, request, body| Box::pin(named::update::<Role>(context, request, body)))),
+    write(Method::Delete, "/v1/acl/role/{role}", "Delete a role")
+        .params(&[ROLE, DC, PRETTY])
+        .handler(Handler::Member(|context, request, _| Box::pin(named::delete::<Role>(context, request)))),
+    RouteBuilder::new(Method::Post, "/v1/internal/acl/authorize", "Check the rights of the token of this request")
+        .acl(Acl::OwnToken)
+        .params(&[DC, PRETTY])
+        .body(RequestBody::json::<Vec<Authorization>>())
+        .handler(Handler::Member(|context, request, body| Box::pin(mode::authorize(context, request, body)))),
+    RouteBuilder::get("/v1/acl/mode", "Read whether access control is off, watched or on")
+        // Clients and operators use this to find out why a request is refused.
+        .acl(Acl::OwnToken)
+        .params(&[PRETTY])
+        .with_json_errors()
+        .handler(Handler::Member(|context, request, _| Box::pin(mode::read(context, request)))),
+    write(Method::Put, "/v1/acl/mode", "Switch access control off, to watch, or on")
+        // The handler also checks where the client connects from.
+        .acl(Acl::OwnToken)
+        .params(&[PRETTY])
+        .body(RequestBody::json::<ModeRequest>())
+        .with_json_errors()
+        .handler(Handler::Member(|context, request, body| Box::pin(mode::set(context, request, body)))),
+    read("/v1/acl/who", "List the tokens that allow an operation")
+        .params(&[RIGHT, NAME, PRETTY])
+        .with_json_errors()
+        .handler(Handler::Member(|context, request, _| Box::pin(token::who(context, request)))),
+    RouteBuilder::get("/v1/acl/list", "Refused: tokens without policies are not supported")
+        // Part of Consul's API until 1.4. Clients request it to see whether access control is on.
+        .acl(Acl::OwnToken)
+        .params(&[DC])
+        .handler(Handler::Member(|context, _, _| Box::pin(before_policies(context)))),
+    read("/v1/acl/refusals", "List the requests that this node refused, or would have refused")
+        .params(&[PRETTY])
+        .with_json_errors()
+        .handler(Handler::Member(|context, request, _| Box::pin(mode::refusals(context, request)))),
+];
+
+const MODE: Param =
+    Param::new("mode", "`watch` or `on`: also switch access control on, in one step. For administrators of a node.");
+const TOKEN: Param = Param::new("token", "The accessor of the token, not its secret.");
+const EXPANDED: Param = Param::new("expanded", "Also return the roles and policies of the token, with their rules.");
+const SECRET_OF_ANOTHER: Param =
+    Param::new(token::IMPORTED, "The token comes from another cluster, so its secret need not be a UUID.");
+const RIGHT: Param = Param::new("right", "A kind of rule and an access level, as in `key:read`.");
+const NAME: Param = Param::new("name", "The key, service, node, … that the right is for.");
+const POLICY: Param = Param::new("policy", "The id of the policy.");
+const ROLE: Param = Param::new("role", "The id of the role.");
+const AUTH_METHOD: Param = Param::new("method", "The name of the auth method.");
+const BINDING: Param = Param::new("rule", "The id of the binding rule.");
+
+const fn read(template: &'static str, summary: &'static str) -> RouteBuilder {
+    RouteBuilder::get(template, summary).acl(Acl::Read(Resource::Acl)).params(&[DC, PRETTY])
+}
+
+const fn write(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
+    RouteBuilder::write(method, template, summary).acl(Acl::Write(Resource::Acl)).params(&[DC, PRETTY])
+}
+
+/// Allows a JSON body as large as a row of the state.
+const BODY: Limit = Limit { bytes_max: 512 << 10, advice: "Create several policies instead." };
+
+/// Returns a response that was read from this view, with the headers of every read.
+fn answered(context: &Context, request: &ApiRequest<'_>, view: &View, answer: &impl serde::Serialize) -> ApiResult {
+    let mut response = request.serialized(answer);
+    headers::read_meta(response.headers_mut(), view.acl_index()?, context.contact());
+    Ok(response)
+}
+
+/// Returns a list that was read from this view, with the headers of every read. It may be long, so the threads for large responses write it.
+async fn listed<T: serde::Serialize>(
+    context: &Context,
+    request: &ApiRequest<'_>,
+    view: View,
+    list: impl FnOnce(&View) -> Result<Vec<T>, ApiError> + Send + 'static,
+) -> ApiResult {
+    let index = view.acl_index()?;
+    let mut response = context.listed(request, move || list(&view)).await?;
+    headers::read_meta(response.headers_mut(), index, context.contact());
+    Ok(response)
+}
+
+/// The error for a role, auth method or binding rule that does not exist. Consul's clients expect 404 here, but 403 for tokens and
+/// policies.
+fn absent() -> ApiError {
+    ApiError::absent("")
+}
+
+/// Returns a view with every acknowledged change. Fails if access control is off; a mode that only reports refusals counts as on.
+async fn current(context: &Context) -> Result<View, ApiError> {
+    let view = context.view(Consistency::Leader).await?;
+    if view.acl_mode()? == AclMode::Off { Err(ApiError::AclsDisabled) } else { Ok(view) }
+}
+
+async fn before_policies(context: &Context) -> ApiResult {
+    drop(current(context).await?);
+    Err(ApiError::absent("tokens have policies; use /v1/acl/tokens"))
+}
+
+async fn text(context: &Context, body: Upload) -> Result<Bytes, ApiError> {
+    // If access control is off, the request fails before its body is read.
+    drop(current(context).await?);
+    upload::read(body, BODY).await
+}
+
+/// Proposes the change if the client may manage access control and `is_there` finds the object to change. Returns the index of the change.
+async fn change(
+    context: &Context,
+    request: &ApiRequest<'_>,
+    write: &AclWrite<'_>,
+    what: String,
+    is_there: impl Fn(&View) -> Result<bool, StateError>,
+) -> Result<Index, ApiError> {
+    let attempt = Attempt::begin(context, request, event::ACL_CHANGE, what);
+    let changes = context.changes(request).bound();
+    let allows = |guard: &Guard, view: &View| {
+        guard.require_strictly(Level::Write)?;
+        if is_there(view)? { Ok(()) } else { Err(ApiError::UnknownToken) }
+    };
+    let changed = changes.propose(write, allows).await;
+    attempt.end(&changed);
+    changed.map(|changed| changed.index)
+}
+
+/// Formats an id as Consul does.
+fn id_text(id: [u8; 16]) -> String {
+    Uuid::from_bytes(id).to_string()
+}
+
+/// Parses the id in a path. An invalid id is treated like that of an unknown object.
+fn id_in_path(text: &[u8]) -> Result<[u8; 16], ApiError> {
+    let id = std::str::from_utf8(text).ok().and_then(|text| Uuid::try_parse(text).ok());
+    id.map(Uuid::into_bytes).ok_or(ApiError::UnknownToken)
+}
+
+/// Returns a hash of the content, so that clients can detect changes without comparing all of it.
+fn hash(content: &impl serde::Serialize) -> String {
+    let text = serde_json::to_vec(content).expect("wire types have string keys only");
+    STANDARD.encode(Sha256::digest(text))
+}
+
+/// Checks the name of a policy or role by Consul's rule.
+fn check_name(what: &str, name: &str) -> Result<(), ApiError> {
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+    if name.is_empty() {
+        return Err(ApiError::refused(format!("Invalid {what}: no Name is set")));
+    }
+    if name.len() > 128 || !name.chars().all(is_valid) {
+        let rule = "Only alphanumeric characters, '-' and '_' are allowed";
+        return Err(ApiError::refused(format!("Invalid {what}: invalid Name. {rule}")));
+    }
+    Ok(())
+}

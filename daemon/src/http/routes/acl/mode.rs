@@ -1,0 +1,163 @@
+//! The access control mode, the recorded refusals, and the rights of a token.
+
+use super::{BODY, current};
+use crate::acl::shown_mode;
+use crate::acl::{Caller, Principal};
+use crate::cluster::audit::event;
+use crate::go_format::object::{self, Members, Object};
+use crate::http::audited::Attempt;
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::client::Client;
+use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::protocol::headers::name;
+use crate::http::protocol::upload::{self, Limit, Upload};
+use crate::http::rights;
+use crate::raft::Consistency;
+use hyper::header::HeaderValue;
+use konsul_api::acl::{Administration, Authorization, Mode, ModeAnswer, ModeRequest};
+use konsul_api::text::hex;
+use konsul_state::{AclMode, AclWrite, Level, Resource, View};
+use sha2::{Digest as _, Sha256};
+
+const REQUEST: Limit = Limit { bytes_max: 4096, advice: "The body consists of a mode and a few settings." };
+
+impl Object<'_> for ModeRequest {
+    fn members(&mut self, list: &mut Members<'_>) {
+        let modes = [Mode::Off, Mode::Watch, Mode::On].map(|mode| (mode.word(), mode));
+        let clients = [("everyone", Some(Administration::Everyone)), ("hosts", Some(Administration::Hosts))];
+        list.choice("mode", &mut self.mode, &modes, "What happens to a request that lacks a right.");
+        list.choice(
+            "administration",
+            &mut self.administration,
+            &clients,
+            "Who administers the cluster while it is off.",
+        );
+        list.member("key_list", &mut self.key_list, "Whether a list of keys requires the level `list`.");
+        list.require(&["mode"]);
+    }
+}
+
+impl Object<'_> for Authorization {
+    const IGNORES_UNKNOWN: bool = true;
+
+    fn members(&mut self, list: &mut Members<'_>) {
+        list.member("Resource", &mut self.resource, "The kind of resource: key, service, node, …");
+        list.one_of("Access", &mut self.access, &["read", "list", "write"], "The level of access.");
+        list.member("Segment", &mut self.segment, "The name of the resource.");
+    }
+}
+
+/// Returns the newest state, or without a leader the state of this node. Operators look around during an outage, too.
+async fn known(context: &Context) -> Result<View, ApiError> {
+    let consistency = if context.contact().known_leader { Consistency::Leader } else { Consistency::Stale };
+    context.view(consistency).await
+}
+
+async fn answer(context: &Context) -> Result<ModeAnswer, ApiError> {
+    let view = known(context).await?;
+    let cluster = Sha256::digest(context.cluster.consensus.identity().cluster_id);
+    let administration = if view.acl_is_hosts_only()? { Administration::Hosts } else { Administration::Everyone };
+    Ok(ModeAnswer {
+        mode: shown_mode(view.acl_mode()?),
+        bootstrapped: view.acl_bootstrapped()?.is_some(),
+        administration,
+        key_list: view.acl_key_list()?,
+        cluster_mark: hex(&cluster[..8]),
+    })
+}
+
+pub(super) async fn read(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    Ok(request.serialized(&answer(context).await?))
+}
+
+pub(super) async fn set(context: &Context, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let text = upload::read(body, REQUEST).await?;
+    let request: ModeRequest = object::read_own(&text)
+        .map_err(|error| ApiError::bad_request(format!("{error}; send {{\"mode\": \"off\", \"watch\" or \"on\"}}")))?;
+    let now = answer(context).await?;
+    if request == (ModeRequest { mode: now.mode, administration: None, key_list: None }) && now.mode == Mode::Off {
+        return Ok(api_request.serialized(&now));
+    }
+    may_set(context, api_request, now.mode).await?;
+    let mode = match request.mode {
+        Mode::Off => AclMode::Off,
+        Mode::Watch => AclMode::Watch,
+        Mode::On => AclMode::On,
+    };
+    if let Some(administration) = request.administration {
+        let is_hosts_only = administration == Administration::Hosts;
+        let what = format!("administration={administration:?}").to_lowercase();
+        setting(context, api_request, AclWrite::HostsOnly(is_hosts_only), what).await?;
+    }
+    if let Some(key_list) = request.key_list {
+        setting(context, api_request, AclWrite::KeyList(key_list), format!("key_list={key_list}")).await?;
+    }
+    setting(context, api_request, AclWrite::Mode(mode), format!("mode={}", request.mode.word())).await?;
+    // This read waits until this node has applied the new mode.
+    let now = answer(context).await?;
+    if request.mode == Mode::Watch {
+        context.cluster.access.refusals().clear();
+    }
+    Ok(api_request.serialized(&now))
+}
+
+async fn setting(
+    context: &Context,
+    request: &ApiRequest<'_>,
+    write: AclWrite<'_>,
+    what: String,
+) -> Result<(), ApiError> {
+    let attempt = Attempt::begin(context, request, event::ACL_MODE, what);
+    let set = context.cluster.consensus.propose(&write).await;
+    attempt.end(&set);
+    set?;
+    Ok(())
+}
+
+/// While access control is off, there are no tokens, so only an administrator on a host may switch it on. Otherwise the first client that
+/// finds the port could take control of the cluster.
+pub(super) async fn may_set(context: &Context, request: &ApiRequest<'_>, now: Mode) -> Result<(), ApiError> {
+    if matches!(request.client, Client::Local(_)) {
+        return Ok(());
+    }
+    if now != Mode::Off {
+        return Ok(context.fresh_guard(request).await?.require_strictly(Level::Write)?);
+    }
+    Err(context.only_for_administrators(request, "switch access control on", ""))
+}
+
+pub(super) async fn refusals(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    drop(current(context).await?);
+    let mut response = request.serialized(&context.cluster.access.refusals().listed());
+    response.headers_mut().insert(name::FORGOTTEN, HeaderValue::from(context.cluster.access.refusals().forgotten()));
+    Ok(response)
+}
+
+/// Parses a right such as `key` and `read`.
+pub(super) fn right(resource: &str, access: &str) -> Result<(Resource, Level), ApiError> {
+    let unknown = |what: &str, word: &str| ApiError::bad_request(format!("{what} {word:?} is unknown"));
+    let kind = Resource::of_word(resource).ok_or_else(|| unknown("Resource", resource))?;
+    Ok((kind, Level::of_word(access).ok_or_else(|| unknown("Access", access))?))
+}
+
+/// Reports which of the listed rights a token has. Consul's web interface calls this.
+pub(super) async fn authorize(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let view = known(context).await?;
+    if view.acl_mode()? == AclMode::Off {
+        return Err(ApiError::AclsDisabled);
+    }
+    // If the request has a token, its rights are checked, even for an administrator on a host who asks about the rights of another client.
+    let shown =
+        rights::token(&request.query, request.headers).map(|token| Caller::of(Principal::Bearer(rights::hash(token))));
+    let guard = context.cluster.access.guard(shown.unwrap_or(request.asker), &view)?;
+    drop(view);
+    let text = upload::read(body, BODY).await?;
+    let questions: Vec<Authorization> = object::read(&text)
+        .map_err(|wrong| ApiError::bad_request(format!("Failed to decode request body: {wrong}")))?;
+    let answered = questions.into_iter().map(|question| {
+        let (resource, level) = right(&question.resource, &question.access)?;
+        let allow = guard.allows(resource, question.segment.as_bytes(), level);
+        Ok(Authorization { allow, ..question })
+    });
+    Ok(request.serialized(&answered.collect::<Result<Vec<_>, ApiError>>()?))
+}

@@ -1,0 +1,121 @@
+//! Services and checks of this host: listing and maintenance.
+
+use super::{by_id, enable, encoded};
+use crate::acl::Guard;
+use crate::checks::{ChecksError, OwnRows};
+use crate::http::change::Change;
+use crate::http::context::ApiRequest;
+use crate::http::filter::{CHECK, SERVICE};
+use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::protocol::headers::{self, name, nothing};
+use crate::http::read::blocking::with_jitter;
+use crate::http::routes::catalog::json::{self, NoTags};
+use crate::http::servers::{AgentContext, HostChange};
+use konsul_api::agent::AgentService;
+use konsul_api::catalog::{ServiceAddress, Weights};
+use konsul_api::text::hex;
+use konsul_state::{Check, Level, Resource, Row, Service};
+use sha2::{Digest, Sha256};
+use tokio::time::{Instant, timeout_at};
+
+/// Converts a service to the form in which Consul's agent returns it.
+pub(super) fn described(service: &Service<'_>) -> AgentService {
+    let texts = |texts: &Vec<&str>| texts.iter().map(|text| (*text).to_owned()).collect();
+    let pairs = service.meta.iter().flatten();
+    let tagged = service.tagged_addresses.iter().flatten();
+    AgentService {
+        id: service.id.to_owned(),
+        service: service.name.to_owned(),
+        tags: service.tags.as_ref().map(texts).unwrap_or_default(),
+        meta: pairs.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
+        port: service.port,
+        address: service.address.to_owned(),
+        tagged_addresses: tagged
+            .map(|(name, address, port)| {
+                ((*name).to_owned(), ServiceAddress { address: (*address).to_owned(), port: *port })
+            })
+            .collect(),
+        weights: Weights { passing: service.weight_passing, warning: service.weight_warning },
+        enable_tag_override: service.enable_tag_override,
+        content_hash: None,
+    }
+}
+
+pub(super) async fn list(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+    let elements = |own: &OwnRows, guard: &Guard| {
+        let services = own.services()?;
+        let shown = services.iter().filter(|row| guard.shows_service(row.value.name));
+        Ok(shown.map(|row| (row.value.id.to_owned(), encoded(&described(&row.value)))).collect())
+    };
+    by_id(context, request, SERVICE, elements).await
+}
+
+/// Lists the checks of this host.
+pub(super) async fn checks(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+    let element = |row: &Row<Check<'_>>| {
+        let mut element = Vec::new();
+        json::check(&mut element, row, NoTags::Empty);
+        (row.value.id.to_owned(), element)
+    };
+    let elements = move |own: &OwnRows, guard: &Guard| {
+        Ok(own.checks()?.iter().filter(|row| guard.shows_check(&row.value)).map(element).collect())
+    };
+    by_id(context, request, CHECK, elements).await
+}
+
+/// Returns the service with its content hash, which clients use to wait for a change.
+fn hashed(own: &OwnRows, id: &str) -> Result<Option<(String, AgentService)>, ChecksError> {
+    let services = own.services()?;
+    let Some(row) = services.iter().find(|row| row.value.id.eq_ignore_ascii_case(id)) else { return Ok(None) };
+    let service = described(&row.value);
+    let hash = hex(&Sha256::digest(encoded(&service))[..8]);
+    Ok(Some((hash.clone(), AgentService { content_hash: Some(hash), ..service })))
+}
+
+/// Returns one service. With `?hash=`, waits as long as the content has this hash.
+pub(super) async fn one(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+    let (id, seen) = (String::from_utf8_lossy(request.rest), request.query.text("hash"));
+    let mut changes = context.agent.changes();
+    let until = Instant::now() + with_jitter(request.options.wait);
+    loop {
+        let found = hashed(&context.agent.own_service(&id).await?, &id)?;
+        let Some((hash, service)) = found else {
+            return Err(ApiError::absent(format!("unknown service ID: {id}")));
+        };
+        let rights = context.servers.known_rights(request).await?;
+        rights.require(Resource::Service, service.service.as_bytes(), Level::Read)?;
+        let is_over = seen.is_empty() || hash != seen || Instant::now() >= until || context.stop.is_cancelled();
+        if is_over {
+            let mut response = request.serialized(&service);
+            response.headers_mut().insert(name::CONTENT_HASH, headers::text_value(&hash));
+            return Ok(response);
+        }
+        tokio::select! {
+            () = context.stop.cancelled() => {}
+            // After a change or at the deadline, the loop reads the service again.
+            _changed_or_over = timeout_at(until, changes.next()) => {}
+        }
+    }
+}
+
+pub(super) async fn maintain(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+    let id = request.name_in_path("Missing service ID")?;
+    // This needs the same right as to remove the service.
+    let removal = Change::DeregisterService(id.clone());
+    context.servers.allow(request, &[HostChange::Requested(&removal)]).await?;
+    let reason = request.query.text("reason");
+    match context.agent.maintain_service(&id, enable(request)?.then_some(&reason)).await {
+        Err(ChecksError::NoService { id }) => Err(ApiError::absent(format!("No service registered with ID {id:?}"))),
+        done => {
+            done?;
+            Ok(nothing())
+        }
+    }
+}
+
+pub(super) async fn maintain_node(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+    let (enable, reason) = (enable(request)?, request.query.text("reason"));
+    context.servers.allow(request, &[HostChange::Maintenance]).await?;
+    context.agent.maintain_node(enable.then_some(&reason)).await?;
+    Ok(nothing())
+}

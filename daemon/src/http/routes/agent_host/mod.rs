@@ -1,0 +1,143 @@
+//! `/v1/internal/agent/*`: requests of a host without a server, which runs the services and checks of that host itself. The connection
+//! determines the host, so no request names it.
+
+mod rows;
+
+use crate::dns::{self, Protocol};
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::body::Body;
+use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::protocol::headers::{self, value};
+use crate::http::protocol::upload::{self, Limit, Upload};
+use crate::http::route::{Acl, Handler, Method, Param, RequestBody, Route, RouteBuilder};
+use crate::http::routes::cluster::membership;
+use crate::http::servers::{Servers as _, Sought};
+use konsul_api::acl::Refusal;
+use std::sync::Arc;
+use tokio::sync::mpsc;
+
+pub(crate) const ROUTES: &[Route] = &[
+    route(Method::Get, "/v1/internal/agent/rows", "Wait for a change of the host, its services and its checks")
+        .params(&[HASH, SINCE, CONTACTS, PROCESS, AGE])
+        .handler(Handler::Member(|context, request, _| Box::pin(rows::changed(context, request)))),
+    route(Method::Post, "/v1/internal/agent/first", "Wait until the host is known not to be a copy of another one")
+        // Not GET: an agent that stops must not send it again to the next server.
+        .params(&[PROCESS, AGE])
+        .handler(Handler::Member(|context, request, _| Box::pin(rows::first(context, request)))),
+    route(Method::Put, "/v1/internal/agent/write", "Change the services and checks of the host")
+        .params(&[SINCE])
+        .body(RequestBody::Bytes { about: "A command of the log that changes the catalog." })
+        .handler(Handler::Member(|context, request, body| Box::pin(rows::write(context, request, body)))),
+    route(Method::Get, "/v1/internal/agent/rights", "Read the rights of a client of the host")
+        .handler(Handler::Member(|context, request, _| Box::pin(rights(context, request)))),
+    route(Method::Post, "/v1/internal/agent/refusals", "Record which rights the clients of the host lacked")
+        .body(RequestBody::Bytes { about: "A list as in `GET /v1/acl/refusals`, as JSON." })
+        .handler(Handler::Member(|context, request, body| Box::pin(refusals(context, request, body)))),
+    route(
+        Method::Get,
+        "/v1/internal/agent/members",
+        "List the members and the agents that a client of the host may see",
+    )
+    .handler(Handler::Member(|context, request, _| Box::pin(members(context, request)))),
+    route(Method::Get, "/v1/internal/agent/elsewhere", "Check that no other host has a service or check")
+        .params(&[SERVICE, CHECK])
+        .handler(Handler::Member(|context, request, _| Box::pin(elsewhere(context, request)))),
+    route(Method::Post, "/v1/internal/agent/dns", "Answer a DNS query of a client of the host")
+        .params(&[TRANSPORT])
+        .body(RequestBody::Bytes { about: "The query." })
+        .handler(Handler::Member(|context, request, body| Box::pin(dns(context, request, body)))),
+    route(
+        Method::Post,
+        "/v1/internal/agent/answers",
+        "Send the answers to DNS queries, and each one again when it changes",
+    )
+    .body(RequestBody::Bytes { about: "The queries, each preceded by its length as over TCP." })
+    .handler(Handler::Member(|context, request, body| Box::pin(answers(context, request, body)))),
+    route(Method::Post, "/v1/internal/agent/leave", "Remove the host from the cluster")
+        .handler(Handler::Member(|context, request, _| Box::pin(leave(context, request)))),
+];
+
+const HASH: Param = Param::new("hash", "The hash of the rows that the host has.");
+const SINCE: Param =
+    Param::new("since", "Return only the rows that have changed after this index, the newest one that the host has.");
+const CONTACTS: Param = Param::new("contacts", "Identifies what the host knows of the cluster, as in the last answer.");
+const PROCESS: Param = Param::new("process", "A random number that the process of the host chose at its start.");
+const AGE: Param = Param::new("age", "The time since that start, in milliseconds.");
+const SERVICE: Param = Param::new("service", "The id of the service.");
+const CHECK: Param = Param::new("check", "The id of the check.");
+const TRANSPORT: Param = Param::new("transport", "The protocol of the client: udp or tcp.");
+
+/// Valid queries with all usual options are smaller.
+const QUERY: Limit = Limit { bytes_max: 4_096, advice: "The body is one DNS query." };
+
+/// A host asks for the answers to a thousand queries.
+const QUERIES: Limit = Limit { bytes_max: 1 << 20, advice: "Ask for fewer answers." };
+
+/// A host records a limited number of them, each with the name of a resource.
+const REFUSALS: Limit = Limit { bytes_max: 4 << 20, advice: "Send them in several requests." };
+
+const fn route(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
+    RouteBuilder::new(method, template, summary).acl(Acl::AgentHost)
+}
+
+async fn rights(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let mut response = request.serialized(&context.fresh_guard(request).await?.agent_rights());
+    // Without access control, this server answers without a leader, too. A host that looks for a server has to know that.
+    headers::contact_meta(response.headers_mut(), context.contact());
+    Ok(response)
+}
+
+async fn refusals(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let list: Vec<Refusal> = serde_json::from_slice(&upload::read(body, REFUSALS).await?)
+        .map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let now_ms = context.host.clock.wall().as_millis();
+    context.cluster.access.refusals().learn(&list, request.client.address(), now_ms);
+    Ok(headers::nothing())
+}
+
+async fn members(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let guard = context.guard(request)?;
+    let mut members = context.members(request).await?;
+    members.retain(|member| guard.shows_node(&member.name));
+    Ok(request.serialized(&members))
+}
+
+async fn elsewhere(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let [service, check] = ["service", "check"].map(|name| request.query.texts(name).next());
+    let sought = match (&service, &check) {
+        (Some(id), _) => Sought::Service(id),
+        (None, Some(id)) => Sought::Check(id),
+        (None, None) => return Err(ApiError::bad_request("Missing service or check")),
+    };
+    context.refuse_elsewhere(request, sought).await?;
+    Ok(headers::nothing())
+}
+
+async fn dns(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let query = upload::read(body, QUERY).await?;
+    let is_tcp = request.query.texts("transport").next().is_some_and(|transport| transport == "tcp");
+    let protocol = if is_tcp { Protocol::Tcp } else { Protocol::Udp };
+    let (consensus, resolver) = (&context.cluster.consensus, &context.cluster.resolver);
+    let permit = resolver.permit(consensus).await;
+    let permit = permit.map_err(|error| ApiError::no_cluster(error.to_string()))?;
+    let reply = resolver.resolve(&query, protocol, request.node_name, &consensus.view(&permit)?)?;
+    let reply = reply.ok_or_else(|| ApiError::bad_request("the body is not a DNS query"))?;
+    Ok(headers::ok(value::DNS_MESSAGE, Body::from(reply)))
+}
+
+async fn answers(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let questions = dns::questions(&upload::read(body, QUERIES).await?);
+    let questions = questions.ok_or_else(|| ApiError::bad_request("the body is not a list of DNS queries"))?;
+    let (consensus, resolver) = (context.cluster.consensus.clone(), Arc::clone(&context.cluster.resolver));
+    let (host, stop) = (request.node_name.to_owned(), context.stop.clone());
+    let (send, frames) = mpsc::channel(1);
+    context.tasks.spawn(async move {
+        stop.run_until_cancelled(dns::follow(&resolver, &consensus, &host, questions, send)).await;
+    });
+    Ok(headers::ok(value::OCTETS, Body::Stream(frames)))
+}
+
+async fn leave(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    membership::remove_agent(context, request, request.node_name).await?;
+    Ok(headers::nothing())
+}

@@ -1,0 +1,334 @@
+//! The rows of the catalog about a host without a server. It keeps a copy of them, and writes them through any member.
+
+use crate::acl::{Caller, Missing, Principal};
+use crate::checks::{rows_hash, subscribe};
+use crate::cluster::agent_copies::AgentProcess;
+use crate::cluster::identity::Authority;
+use crate::http::agent_contacts::{CONNECTIONS_PER_HOST_MAX, Contacts};
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::body::Body;
+use crate::http::protocol::error::{ApiError, ApiResult, status};
+use crate::http::protocol::headers::{self, name, text_value, value};
+use crate::http::protocol::upload::{self, Limit, Upload};
+use crate::http::routes::catalog::own_node;
+use crate::raft::{Consistency, ReadError};
+use hyper::Response;
+use hyper::header::HeaderValue;
+use konsul_api::text::hex;
+use konsul_api::time::millis;
+use konsul_state::{
+    AclMode, CatalogWrite, Command, HostRows, Index, Level, Node, Origin, Registration, Resource, SERF_HEALTH, View,
+};
+use std::future::poll_fn;
+use std::net::IpAddr;
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+/// How long a request waits for a change if the host does not show that it is alive. The host then sends the next one. Hosts show it
+/// every 2.5 seconds, and programs before 0.3.0 only by requests.
+const WAIT_MAX: Duration = Duration::from_secs(3);
+/// How long this node may take to apply a committed change. It takes milliseconds, unless this node is far behind.
+const APPLIED_WITHIN: Duration = Duration::from_secs(5);
+/// The servers know within this time whether a host is a copy, unless the leader changes.
+const DECIDED_WITHIN: Duration = Duration::from_secs(8);
+/// A registration contains one service and its checks.
+const WRITE: Limit = Limit { bytes_max: 1 << 20, advice: "Use shorter texts, or several registrations." };
+
+/// The role that limits the services of hosts without a server.
+const ROLE: &str = "konsul-agents";
+
+/// The rows of a host, and the hash by which it recognizes them.
+struct HashedRows {
+    rows: HostRows,
+    encoded: Vec<u8>,
+    hash: String,
+}
+
+/// Returns the rows as soon as they differ from those that the host has. While it waits, the host shows that it is alive. Refused if the host
+/// is a copy.
+pub(super) async fn changed(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let process = process_of(request)?;
+    context.cluster.liveness.heartbeat(request.node_name, process);
+    tokio::select! {
+        biased;
+        error = until_copy(context, request, process) => Err(error),
+        response = changed_rows(context, request, process) => response,
+    }
+}
+
+/// Answers as soon as the host is known not to be a copy. A copy must not change anything, because the rows belong to the first host.
+pub(super) async fn first(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let process = process_of(request)?;
+    tokio::select! {
+        error = until_copy(context, request, process) => Err(error),
+        () = context.cluster.liveness.until_first(request.node_name, process) => Ok(headers::nothing()),
+        () = sleep(DECIDED_WITHIN) => {
+            let text = "the cluster does not know yet whether this host is a copy of another one; retry later";
+            Err(ApiError::no_cluster(text))
+        }
+    }
+}
+
+fn process_of(request: &ApiRequest<'_>) -> Result<AgentProcess, ApiError> {
+    let [number, age_ms] = [request.query.uint("process")?, request.query.uint("age")?];
+    let (Some(number), Some(age_ms)) = (number, age_ms) else {
+        return Err(ApiError::bad_request("Missing process or age"));
+    };
+    Ok(AgentProcess { number, age: Duration::from_millis(age_ms) })
+}
+
+/// Waits until this process is known to run on a copy, and returns the error for it.
+async fn until_copy(context: &Context, request: &ApiRequest<'_>, process: AgentProcess) -> ApiError {
+    let host = request.node_name;
+    context.cluster.liveness.until_copy(host, process).await;
+    let text = format!(
+        "another machine has the identity of {host}, and its agent started earlier, so this one is a copy; it has to join \
+         the cluster as a host of its own"
+    );
+    ApiError::conflict(text)
+}
+
+async fn changed_rows(context: &Context, request: &ApiRequest<'_>, process: AgentProcess) -> ApiResult {
+    let (consensus, host) = (&context.cluster.consensus, request.node_name);
+    let hash = request.query.first("hash").unwrap_or_default();
+    let mut changes = subscribe(consensus.watches(), host);
+    let mut due = pin!(until_due(context, request, process));
+    loop {
+        // Only the hash is kept while the host waits, because it may have many rows.
+        let same = {
+            let rows = read(context, host).await?;
+            if rows.hash.as_bytes() != hash {
+                return with_rows(context, request, rows);
+            }
+            rows.hash
+        };
+        tokio::select! {
+            () = changes.next() => {}
+            due = &mut due => {
+                due?;
+                return answer(context, &same, headers::response(status::UNCHANGED, Body::EMPTY));
+            }
+        }
+    }
+}
+
+/// Returns when the host needs an answer although its rows have not changed: because it has to know other contacts, because it does not show
+/// that it is alive, or because this server stops.
+async fn until_due(context: &Context, request: &ApiRequest<'_>, process: AgentProcess) -> Result<(), ApiError> {
+    let (consensus, began) = (&context.cluster.consensus, Instant::now());
+    let contacts = request.query.uint("contacts")?;
+    let mut heard = began;
+    loop {
+        let is_alive = tokio::select! {
+            () = alive(request) => true,
+            () = sleep_until(heard + WAIT_MAX) => false,
+            () = context.stop.cancelled() => false,
+        };
+        // A node that may not be read cannot say that nothing has changed. The leader does not hear the hosts of a member that is cut off, so
+        // they have to use another one.
+        consensus.permit(Consistency::Stale).await?;
+        if !context.contact().known_leader {
+            return Err(ReadError::NoLeader { waited_ms: millis(heard.elapsed()) }.into());
+        }
+        if !is_alive || contacts != Some(context.contacts.get(|| contacts_of(context))?.number()) {
+            return Ok(());
+        }
+        heard = Instant::now();
+        let process = AgentProcess { age: process.age + began.elapsed(), ..process };
+        context.cluster.liveness.heartbeat(request.node_name, process);
+    }
+}
+
+/// Returns when the host shows that it is alive. This needs no waker, because the connection then polls the response.
+async fn alive(request: &ApiRequest<'_>) {
+    let was_shown = || request.client.agent().is_some_and(|host| host.is_alive.swap(false, Ordering::Relaxed));
+    poll_fn(|_| if was_shown() { Poll::Ready(()) } else { Poll::Pending }).await;
+}
+
+/// Writes a change of the host, and returns its rows with this change.
+pub(super) async fn write(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let (consensus, host) = (&context.cluster.consensus, request.node_name);
+    let body = upload::read(body, WRITE).await?;
+    let Ok(Command::Catalog(write)) = Command::decode(&body) else {
+        return Err(ApiError::bad_request("the body is not a change of the catalog"));
+    };
+    own_node::wait(context, host).await?;
+    let view = consensus.state().view()?;
+    let known = view.node(host)?.map(|row| moved(row.value, &write, request.client.address()));
+    if !may_write(host, known.as_ref(), &write) {
+        return Err(ApiError::forbidden("a host may only change its own services and checks, and not its identity"));
+    }
+    if let CatalogWrite::Register(Registration { service: Some(service), .. }) = &write {
+        check_role(&consensus.state().view()?, request.datacenter, service.name)?;
+    }
+    let written = consensus.propose(&write).await.map_err(ApiError::conflict_if_refused)?;
+    if timeout(APPLIED_WITHIN, consensus.watches().applied_at_least(written.index)).await.is_err() {
+        let index = written.index.get();
+        tracing::warn!(index, host, "a change of a host is committed and not yet seen here");
+    }
+    let mut response = with_rows(context, request, read(context, host).await?)?;
+    let existed = if written.outcome { value::TRUE } else { value::FALSE };
+    response.headers_mut().insert(name::EXISTED, existed);
+    headers::index(response.headers_mut(), written.index);
+    Ok(response)
+}
+
+/// Refuses a service that hosts with an agent may not have. Their own key proves no right to it, so without the role they may have any
+/// service.
+fn check_role(view: &View, datacenter: &str, service: &str) -> Result<(), ApiError> {
+    if view.acl_mode()? != AclMode::On {
+        return Ok(());
+    }
+    let rights = view.acl_role_rights(ROLE, datacenter)?;
+    if rights.is_none_or(|rights| rights.allows(Resource::Service, service.as_bytes(), Level::Write)) {
+        return Ok(());
+    }
+    let text = format!("hosts with an agent may not have the service {service}: the role `{ROLE}` lacks service:write");
+    let missing = Missing { resource: Resource::Service, name: service.into(), is_prefix: false, level: Level::Write };
+    Err(ApiError::DeniedByServer { text, missing: Some(missing.to_string()) })
+}
+
+/// Returns the row of a host, with the new address in the write if the host sent it from that address.
+fn moved<'n>(known: Node<'n>, write: &CatalogWrite<'n>, from: Option<IpAddr>) -> Node<'n> {
+    match write {
+        CatalogWrite::Register(wanted)
+            if from.is_some_and(|from| wanted.node.address.parse() == Ok(from.to_canonical())) =>
+        {
+            Node { address: wanted.node.address, ..known }
+        }
+        _ => known,
+    }
+}
+
+/// Returns whether the host may make this change. Only the leader writes whether a host is alive, its id and its address. `known`: the
+/// row of the host.
+fn may_write(host: &str, known: Option<&Node<'_>>, write: &CatalogWrite<'_>) -> bool {
+    let is_own = |name: &str| name.eq_ignore_ascii_case(host);
+    let is_serf = |check: &str| check.eq_ignore_ascii_case(SERF_HEALTH);
+    match write {
+        CatalogWrite::Register(Registration { node, skip_node_update, service, checks, .. }) => {
+            let is_same = known.is_some_and(|known| (known.id, known.address) == (node.id, node.address));
+            // If this host has just been removed, the registration adds it again in spite of `skip_node_update`. With the id of another
+            // host, it would replace that host.
+            let is_unchanged = if *skip_node_update { node.id.is_empty() } else { is_same };
+            is_own(node.name)
+                && is_unchanged
+                && service.as_ref().is_none_or(|service| service.origin != Origin::Cluster)
+                && checks.iter().all(|check| check.origin != Origin::Cluster && !is_serf(check.id))
+        }
+        CatalogWrite::Deregister(gone) => {
+            let is_host = gone.service_id.is_empty() && gone.check_id.is_empty();
+            is_own(gone.node) && !is_host && !is_serf(gone.check_id)
+        }
+        CatalogWrite::Report(report) => is_own(report.node) && !is_serf(report.check_id),
+    }
+}
+
+async fn read(context: &Context, host: &str) -> Result<HashedRows, ApiError> {
+    let rows = context.view(Consistency::Stale).await?.host(host)?;
+    let encoded = rows.encode();
+    let hash = hex(&rows_hash(&encoded));
+    Ok(HashedRows { rows, encoded, hash })
+}
+
+/// Returns the rows. A host that names the newest change of its own copy only gets the rows that have changed since.
+fn with_rows(context: &Context, request: &ApiRequest<'_>, found: HashedRows) -> ApiResult {
+    let HashedRows { rows, encoded, hash } = found;
+    let Some(since) = request.query.uint("since")? else {
+        return answer(context, &hash, headers::ok(value::OCTETS, Body::from(encoded)));
+    };
+    let changed = rows.changed_since(Index::new(since))?.encode();
+    let mut response = answer(context, &hash, headers::ok(value::OCTETS, Body::from(changed)))?;
+    response.headers_mut().insert(name::SINCE, HeaderValue::from(since));
+    Ok(response)
+}
+
+/// Adds what the host has to know: the hash of its rows, the key of the cluster's authority, the members, and whether clients lost rights.
+fn answer(context: &Context, hash: &str, mut response: Response<Body>) -> ApiResult {
+    let contacts = context.contacts.get(|| contacts_of(context))?;
+    let headers = response.headers_mut();
+    headers.insert(name::CONTACTS, HeaderValue::from(contacts.number()));
+    let Contacts { pin, servers, revoked, dns_rights } = contacts;
+    headers.insert(name::HASH, text_value(hash));
+    headers.insert(name::PIN, pin);
+    headers.insert(name::SERVERS, servers);
+    headers.insert(name::REVOKED, revoked);
+    headers.insert(name::DNS_RIGHTS, dns_rights);
+    headers.insert(name::CONNECTIONS, HeaderValue::from(CONNECTIONS_PER_HOST_MAX));
+    Ok(response)
+}
+
+fn contacts_of(context: &Context) -> Result<Contacts, ApiError> {
+    let authority = context.cluster.certificates.authority.as_ref().map(Authority::pin_of_all);
+    let Some(Ok(Some(pin))) = authority else {
+        let what = "the authority of the cluster, which a host without a server trusts, cannot be read".to_owned();
+        return Err(ApiError::Unexpected { what });
+    };
+    let members = context.cluster.consensus.status().members.into_iter();
+    let servers: Vec<String> = members.map(|member| member.peer.info.rpc).filter(|rpc| !rpc.is_empty()).collect();
+    let view = context.cluster.consensus.state().view()?;
+    let revoked = view.rights_taken()?;
+    let anonymous = context.cluster.access.guard(Caller::of(Principal::Anybody), &view)?.agent_rights();
+    let digest = rows_hash(&serde_json::to_vec(&anonymous).expect("rights are JSON"));
+    let dns_rights = u64::from_le_bytes(std::array::from_fn(|at| digest[at]));
+    Ok(Contacts {
+        pin: text_value(&hex(&pin)),
+        servers: text_value(&servers.join(",")),
+        revoked: text_value(&revoked.to_string()),
+        dns_rights: HeaderValue::from(dns_rights),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use konsul_state::{Check, CheckReport, CheckStatus, Deregistration, Service};
+
+    #[test]
+    fn a_host_writes_only_its_own_services_and_checks() {
+        let known = Node { name: "web7", id: "u7", address: "10.0.0.7", ..Node::default() };
+        let own = |registration: Registration<'static>| {
+            CatalogWrite::Register(Registration { node: known.clone(), ..registration })
+        };
+        let check = |id, origin| {
+            CatalogWrite::Register(Registration {
+                node: Node { name: "web7", ..Node::default() },
+                skip_node_update: true,
+                checks: vec![Check { id, origin, ..Check::default() }],
+                ..Registration::default()
+            })
+        };
+        let node = |node| CatalogWrite::Register(Registration { node, ..Registration::default() });
+        let gone = |node, service_id, check_id| CatalogWrite::Deregister(Deregistration { node, service_id, check_id });
+        let report = |node, check_id| {
+            CatalogWrite::Report(CheckReport { node, check_id, status: CheckStatus::Passing, output: "" })
+        };
+        let of_leader = Service { origin: Origin::Cluster, ..Service::default() };
+        let table = [
+            (check("ttl", Origin::Agent), true),
+            (check("ttl", Origin::Cluster), false),
+            (check("SerfHealth", Origin::Agent), false),
+            (own(Registration { skip_node_update: true, ..Registration::default() }), false),
+            (own(Registration { service: Some(Service::default()), ..Registration::default() }), true),
+            (own(Registration { service: Some(of_leader), ..Registration::default() }), false),
+            (node(Node { meta: Some(vec![("rack", "r1")]), ..known.clone() }), true),
+            (node(Node { address: "10.0.0.8", ..known.clone() }), false),
+            (node(Node { id: "u8", ..known.clone() }), false),
+            (node(Node { name: "web8", ..known.clone() }), false),
+            (gone("WEB7", "web", ""), true),
+            (gone("web7", "", "ttl"), true),
+            (gone("web7", "", ""), false),
+            (gone("web7", "", "serfHealth"), false),
+            (gone("web8", "web", ""), false),
+            (report("web7", "ttl"), true),
+            (report("web7", "serfHealth"), false),
+            (report("web8", "ttl"), false),
+        ];
+        for (write, expected) in table {
+            assert_eq!(may_write("web7", Some(&known), &write), expected, "{write:?}");
+        }
+    }
+}

@@ -1,0 +1,380 @@
+//! Hosts, services and checks in the bodies of requests.
+
+use crate::checks::TaggedAddress;
+use crate::go_format::duration;
+use crate::go_format::json::Value;
+use crate::go_format::object::{JsonType, Members, Nanos, Object, Place, Wrong, nanos_or_empty};
+use konsul_state::{Check, CheckStatus, Node, Pairs, Service};
+use serde::Serialize;
+use serde_json::{Value as Schema, json};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Sorted by name, so that the same data results in the same row regardless of its order in the request.
+type Named<T> = BTreeMap<String, T>;
+
+/// A host.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct NodeBody {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) address: String,
+    pub(crate) datacenter: String,
+    tagged_addresses: Option<Named<String>>,
+    meta: Option<Named<String>>,
+    pub(crate) modify_index: u64,
+}
+
+/// An instance of a service.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct ServiceBody {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    tags: Option<Vec<String>>,
+    pub(crate) address: String,
+    tagged_addresses: Option<Named<TaggedAddress>>,
+    meta: Option<Named<String>>,
+    port: u16,
+    weights: WeightsBody,
+    enable_tag_override: bool,
+    pub(crate) modify_index: u64,
+}
+
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+struct WeightsBody {
+    passing: u32,
+    warning: u32,
+}
+
+/// A check.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct CheckBody {
+    pub(crate) node: String,
+    pub(crate) id: String,
+    pub(crate) name: String,
+    status: CheckStatus,
+    notes: String,
+    output: String,
+    service_id: String,
+    kind: String,
+    definition: String,
+    pub(crate) modify_index: u64,
+}
+
+impl Object<'_> for NodeBody {
+    const NAME: &'static str = "Node";
+
+    fn members(&mut self, list: &mut Members<'_>) {
+        self.shared_members(list);
+        list.member("Meta", &mut self.meta, "Another name of `NodeMeta`.");
+        list.member("ModifyIndex", &mut self.modify_index, "The index that `cas` and `delete-cas` compare with.");
+        list.ignored::<u64>(&["CreateIndex"]);
+    }
+}
+
+impl NodeBody {
+    /// The members that the body of a registration has as well.
+    pub(crate) fn shared_members(&mut self, list: &mut Members<'_>) {
+        list.member("Node", &mut self.name, "The name of the host.");
+        list.member("ID", &mut self.id, "A UUID. A host with a new name and the id of a known host has been renamed.");
+        list.member("Address", &mut self.address, "The address of the host.");
+        list.member("TaggedAddresses", &mut self.tagged_addresses, "Addresses in other networks, by network.");
+        list.member("NodeMeta", &mut self.meta, "Free key/value pairs.");
+        list.member("Datacenter", &mut self.datacenter, "The name of the datacenter; there is one.");
+        list.unsupported(&["Partition", "PeerName", "Locality"]);
+        list.require(&["Node"]);
+    }
+
+    pub(crate) fn row(&self) -> Node<'_> {
+        Node {
+            name: &self.name,
+            id: &self.id,
+            address: &self.address,
+            tagged_addresses: self.tagged_addresses.as_ref().map(borrowed),
+            meta: self.meta.as_ref().map(borrowed),
+        }
+    }
+
+    /// Takes the name and the address from the catalog, and the id if the request has none.
+    pub(super) fn keep_identity(&mut self, known: &Node<'_>) {
+        known.name.clone_into(&mut self.name);
+        known.address.clone_into(&mut self.address);
+        if self.id.is_empty() {
+            known.id.clone_into(&mut self.id);
+        }
+    }
+
+    /// Returns the error if the id is invalid.
+    pub(crate) fn bad_id(&self) -> Option<String> {
+        if self.id.is_empty() {
+            return None;
+        }
+        let why = match uuid::Uuid::try_parse(&self.id) {
+            _ if self.id.len() != uuid::fmt::Hyphenated::LENGTH => "uuid string is wrong length",
+            Err(_) => "uuid is improperly formatted",
+            Ok(_) => return None,
+        };
+        Some(format!("Bad node ID: {why}"))
+    }
+}
+
+impl Object<'_> for ServiceBody {
+    const NAME: &'static str = "Service";
+
+    fn members(&mut self, list: &mut Members<'_>) {
+        list.member("ID", &mut self.id, "Unique id of the instance on its host. Default: the name.");
+        list.member("Service", &mut self.name, "The name of the service.");
+        list.member("Tags", &mut self.tags, "Labels by which clients select instances.");
+        list.member("Address", &mut self.address, "Default: the address of the host.");
+        list.member("TaggedAddresses", &mut self.tagged_addresses, "Addresses in other networks, by network.");
+        list.member("Meta", &mut self.meta, "Free key/value pairs.");
+        list.member("Port", &mut self.port, "The port of the service.");
+        list.member("Weights", &mut self.weights, "The share of the clients that the instance gets.");
+        list.member("EnableTagOverride", &mut self.enable_tag_override, "The agent keeps tags that were changed here.");
+        list.member("ModifyIndex", &mut self.modify_index, "The index that `cas` and `delete-cas` compare with.");
+        list.ignored::<u64>(&["CreateIndex"]);
+        list.ignored::<String>(&["ContentHash"]);
+        // There is no service mesh. Every client sends these members, mostly empty.
+        list.ignored::<()>(&["Proxy", "Connect"]);
+        list.unsupported(&[
+            "Kind",
+            "Namespace",
+            "Partition",
+            "PeerName",
+            "Datacenter",
+            "Locality",
+            "SocketPath",
+            "Ports",
+        ]);
+        list.require(&["Service"]);
+    }
+}
+
+impl Object<'_> for WeightsBody {
+    const NAME: &'static str = "Weights";
+
+    fn members(&mut self, list: &mut Members<'_>) {
+        list.member("Passing", &mut self.passing, "The weight while all checks pass.");
+        list.member("Warning", &mut self.warning, "The weight while a check warns.");
+    }
+}
+
+impl ServiceBody {
+    /// Converts to a row. The id defaults to the name.
+    pub(crate) fn row(&self) -> Service<'_> {
+        // A client that does not support weights sends zeros.
+        let weights = match self.weights {
+            WeightsBody { passing: 0, warning: 0 } => WeightsBody { passing: 1, warning: 1 },
+            weights => weights,
+        };
+        Service {
+            id: if self.id.is_empty() { &self.name } else { &self.id },
+            name: &self.name,
+            tags: self.tags.as_ref().map(|tags| tags.iter().map(String::as_str).collect()),
+            address: &self.address,
+            port: self.port,
+            tagged_addresses: self
+                .tagged_addresses
+                .as_ref()
+                .map(|all| all.iter().map(|(name, to)| (name.as_str(), to.address.as_str(), to.port)).collect()),
+            meta: self.meta.as_ref().map(borrowed),
+            weight_passing: weights.passing,
+            weight_warning: weights.warning,
+            enable_tag_override: self.enable_tag_override,
+            ..Service::default()
+        }
+    }
+
+    /// Returns whether the address is a wildcard address. Clients could not connect to it.
+    pub(crate) fn has_wildcard_address(&self) -> bool {
+        matches!(self.address.as_str(), "0.0.0.0" | "::" | "[::]")
+    }
+}
+
+impl Object<'_> for CheckBody {
+    const NAME: &'static str = "Check";
+
+    fn members(&mut self, list: &mut Members<'_>) {
+        list.member("Node", &mut self.node, "The name of the host.");
+        list.member("CheckID", &mut self.id, "Distinguishes the checks of the host. Default: the name.");
+        list.member("Name", &mut self.name, "A name for display.");
+        list.member("Status", &mut self.status, "The result of the check. Default: critical.");
+        list.member("Notes", &mut self.notes, "Free text.");
+        list.member("Output", &mut self.output, "The output of the check.");
+        list.member("ServiceID", &mut self.service_id, "The service that the check belongs to. Default: the host.");
+        list.member("Type", &mut self.kind, "The type of the check, such as `http`.");
+        let about = "How the check is carried out. It is only stored for clients.";
+        list.member_as::<Definition, _>("Definition", &mut self.definition, definition, about);
+        list.member("ModifyIndex", &mut self.modify_index, "The index that `cas` and `delete-cas` compare with.");
+        list.ignored::<u64>(&["CreateIndex"]);
+        // The name and tags of the service itself are used, and the times in the definition.
+        list.ignored::<String>(&["ServiceName", "Interval", "Timeout"]);
+        list.ignored::<Vec<String>>(&["ServiceTags"]);
+        list.unsupported(&["Namespace", "Partition", "PeerName", "ExposedPort"]);
+    }
+}
+
+impl CheckBody {
+    /// Converts to a row. The id defaults to the name.
+    pub(crate) fn row(&self) -> Check<'_> {
+        Check {
+            node: &self.node,
+            id: if self.id.is_empty() { &self.name } else { &self.id },
+            name: &self.name,
+            status: self.status,
+            notes: &self.notes,
+            output: &self.output,
+            service_id: &self.service_id,
+            kind: &self.kind,
+            definition: &self.definition,
+            ..Check::default()
+        }
+    }
+}
+
+fn borrowed(pairs: &Named<String>) -> Pairs<'_> {
+    pairs.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
+}
+
+impl JsonType<'_> for CheckStatus {
+    /// Reads a status. A check without a status has had no result yet, and counts as critical.
+    fn read(value: Value<'_>, place: Place) -> Result<CheckStatus, Wrong> {
+        let word = String::read(value, place)?;
+        if word.is_empty() {
+            return Ok(CheckStatus::default());
+        }
+        CheckStatus::of_word(&word).ok_or_else(|| Wrong::invalid(value, format!("Invalid check status: '{word}'")))
+    }
+
+    fn schema() -> Schema {
+        json!({ "type": "string", "enum": CheckStatus::ALL.map(CheckStatus::word) })
+    }
+}
+
+/// Returns the definition of a check as clients read it: JSON without empty members. The catalog only stores it; no node runs the check.
+fn definition(value: Value<'_>, place: Place) -> Result<String, Wrong> {
+    let Definition(parts) = Definition::read(value, place)?;
+    let given = DEFINITION.iter().zip(parts).filter(|(_, json)| !json.is_empty());
+    let members: Vec<String> = given.map(|((name, _), json)| format!("\"{name}\":{json}")).collect();
+    Ok(if members.is_empty() { String::new() } else { format!("{{{}}}", members.join(",")) })
+}
+
+/// The JSON of each member in `DEFINITION`; empty: the member is absent or has its zero value.
+#[derive(Debug, Default)]
+struct Definition([String; DEFINITION.len()]);
+
+impl Object<'_> for Definition {
+    const NAME: &'static str = "Check.Definition";
+
+    fn members(&mut self, list: &mut Members<'_>) {
+        for ((name, part), json) in DEFINITION.iter().zip(&mut self.0) {
+            part(list, name, json);
+        }
+    }
+}
+
+/// Passes a member of a check definition to the list, and writes its value as JSON.
+type Part = fn(&mut Members<'_>, &'static str, &mut String);
+
+/// The members of a check definition, in Consul's order.
+const DEFINITION: [(&str, Part); 22] = [
+    ("Interval", pause),
+    ("OutputMaxSize", part::<u64>),
+    ("Timeout", pause),
+    ("DeregisterCriticalServiceAfter", pause),
+    ("HTTP", part::<String>),
+    ("TLSServerName", part::<String>),
+    ("TLSSkipVerify", part::<bool>),
+    ("Header", part::<Named<Vec<String>>>),
+    ("Method", part::<String>),
+    ("Body", part::<String>),
+    ("TCP", part::<String>),
+    ("TCPUseTLS", part::<bool>),
+    ("UDP", part::<String>),
+    ("ScriptArgs", part::<Vec<String>>),
+    ("DockerContainerID", part::<String>),
+    ("Shell", part::<String>),
+    ("GRPC", part::<String>),
+    ("OSService", part::<String>),
+    ("GRPCUseTLS", part::<bool>),
+    ("AliasNode", part::<String>),
+    ("AliasService", part::<String>),
+    ("TTL", pause),
+];
+
+fn part<T>(list: &mut Members<'_>, name: &'static str, to: &mut String)
+where
+    T: for<'j> JsonType<'j> + Default + PartialEq + Serialize,
+{
+    let mut value = T::default();
+    list.member(name, &mut value, "");
+    if value != T::default() {
+        let json = serde_json::to_string(&value).expect("texts, numbers and lists of them are JSON");
+        // Go escapes these characters, which only texts can contain.
+        *to = json.replace('<', r"\u003c").replace('>', r"\u003e").replace('&', r"\u0026");
+    }
+}
+
+/// A duration, which clients read in Go's notation.
+fn pause(list: &mut Members<'_>, name: &'static str, to: &mut String) {
+    let mut pause = Nanos::default();
+    list.member_as::<Nanos, _>(name, &mut pause, nanos_or_empty, "");
+    let pause = Duration::from(pause);
+    if !pause.is_zero() {
+        *to = format!("\"{}\"", duration::text(pause));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::go_format::object;
+
+    fn parsed<T: for<'j> JsonType<'j>>(text: &str) -> Result<T, String> {
+        object::read(text.as_bytes()).map_err(|wrong| wrong.to_string())
+    }
+
+    #[test]
+    fn a_service_has_the_values_of_the_client_and_defaults_for_the_rest() {
+        let text = r#"{"service":"web","Tags":["b","a"],"Meta":{"z":"1","a":"2"},"Proxy":{"MeshGateway":{}}}"#;
+        let service: ServiceBody = parsed(text).unwrap();
+        let expected = Service {
+            id: "web",
+            name: "web",
+            tags: Some(vec!["b", "a"]),
+            meta: Some(vec![("a", "2"), ("z", "1")]),
+            ..Service::default()
+        };
+        assert_eq!(service.row(), expected);
+        let weights = |text: &str| parsed::<ServiceBody>(text).unwrap().row().weight_passing;
+        assert_eq!(weights(r#"{"Weights":{"Passing":5,"Warning":0}}"#), 5);
+        assert_eq!(weights(r#"{"Weights":{"Passing":0,"Warning":0}}"#), 1);
+    }
+
+    #[test]
+    fn a_definition_is_shown_as_consul_shows_it() {
+        let text = r#"{"CheckID":"c","Definition":{"http":"http://a/?b&c","Interval":10000000000,"Timeout":"1500ms","TCP":"","Header":{"X-A":["b"]},"TLSSkipVerify":false}}"#;
+        let check = parsed::<CheckBody>(text).unwrap();
+        assert_eq!(
+            check.row().definition,
+            r#"{"Interval":"10s","Timeout":"1.5s","HTTP":"http://a/?b\u0026c","Header":{"X-A":["b"]}}"#
+        );
+        assert_eq!(parsed::<CheckBody>(r#"{"Definition":{}}"#).unwrap().row().definition, "");
+    }
+
+    #[test]
+    fn newer_clients_send_every_member_of_a_definition() {
+        let text =
+            r#"{"Definition":{"TCP":"a:1","TCPUseTLS":false,"UDP":"","GRPC":"","OSService":"","GRPCUseTLS":false}}"#;
+        assert_eq!(parsed::<CheckBody>(text).unwrap().row().definition, r#"{"TCP":"a:1"}"#);
+    }
+
+    #[test]
+    fn a_service_that_cannot_be_stored_is_refused() {
+        assert_eq!(parsed::<CheckBody>(r#"{"Status":"odd"}"#).unwrap_err(), "Invalid check status: 'odd'");
+        let id = |id: &str| NodeBody { id: id.to_owned(), ..NodeBody::default() }.bad_id();
+        assert_eq!(id("zzz").unwrap(), "Bad node ID: uuid string is wrong length");
+        assert_eq!(id("40e4a748-2192-161a-0510-9bf59fe950bz").unwrap(), "Bad node ID: uuid is improperly formatted");
+        assert_eq!(id("40e4a748-2192-161a-0510-9bf59fe950b5"), None);
+    }
+}

@@ -1,0 +1,100 @@
+//! `/v1/cluster/sessions`: information about sessions that Consul's API does not have: their expiry, and the keys that they hold.
+
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::route::{Handler, Method, PRETTY, Param, Reads, Route, RouteBuilder};
+use crate::http::routes::session::id;
+use konsul_api::session::{HeldLock, SessionPage, SessionStatus};
+use konsul_api::time::millis;
+use konsul_api::time::rfc3339;
+use konsul_state::{Session, StateError, View};
+use std::time::Duration;
+
+pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster(
+    Method::Get,
+    "/v1/cluster/sessions",
+    "List sessions, when they expire, and the keys that they hold",
+)
+.reads(Reads::Consistency)
+.params(&[ID, AFTER, NODE, PRETTY])
+.handler(Handler::Member(|context, request, _| Box::pin(list(context, request))))];
+
+const ID: Param = Param::new("id", "Only the session with this UUID.");
+const AFTER: Param = Param::new("after", "Only sessions after this UUID, the last one of the previous page.");
+const NODE: Param = Param::new("node", "Only sessions of this host.");
+
+const SESSIONS_MAX: usize = 1_000;
+/// The most locks that are listed per session.
+const LOCKS_MAX: usize = 100;
+/// A page also ends after this many locks.
+const LOCKS_OF_PAGE_MAX: usize = 5_000;
+
+async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let view = context.requested_view(request.options).await?;
+    let session = |name: &str| {
+        let given = request.query.given(name).map(id::parse);
+        given.transpose().map_err(|_| ApiError::bad_request(format!("{name} is not a UUID")))
+    };
+    let (id, after, node) = (session("id")?, session("after")?, request.query.given("node"));
+    let node = node.map(String::from_utf8_lossy);
+    let mut page = match id {
+        Some(id) => SessionPage { sessions: one(&view, id)?, ..SessionPage::default() },
+        None => page(&view, after, node.as_deref())?,
+    };
+    drop(view);
+    // Without a leader, no session expires and none is renewed.
+    if context.contact().known_leader {
+        let ids: Vec<[u8; 16]> =
+            page.sessions.iter().filter_map(|session| id::parse(session.id.as_bytes()).ok()).collect();
+        let now_ms = context.host.clock.wall().as_millis();
+        // The leader may have changed meanwhile. The list is useful even without the times.
+        let left = context.cluster.consensus.sessions().left(&ids).await.unwrap_or_default();
+        for (session, left) in page.sessions.iter_mut().zip(left) {
+            session.expires_in_ms = left.map(millis);
+            session.expires_at = session.expires_in_ms.map(|left_ms| rfc3339(now_ms.saturating_add(left_ms)));
+        }
+    }
+    Ok(request.serialized(&page))
+}
+
+fn one(view: &View, id: [u8; 16]) -> Result<Vec<SessionStatus>, StateError> {
+    view.session(id)?.iter().map(|row| status(view, &row.value)).collect()
+}
+
+/// Returns the sessions after the one with this id, which may all be of one host.
+fn page(view: &View, after: Option<[u8; 16]>, node: Option<&str>) -> Result<SessionPage, StateError> {
+    let (mut page, mut locks) = (SessionPage::default(), 0);
+    for session in view.sessions_after(after.as_ref())? {
+        let session = session?.value;
+        if node.is_some_and(|node| !node.eq_ignore_ascii_case(session.node)) {
+            continue;
+        }
+        if page.sessions.len() == SESSIONS_MAX || locks >= LOCKS_OF_PAGE_MAX {
+            page.more = true;
+            break;
+        }
+        let status = status(view, &session)?;
+        locks += status.locks.len();
+        page.sessions.push(status);
+    }
+    Ok(page)
+}
+
+fn status(view: &View, session: &Session<'_>) -> Result<SessionStatus, StateError> {
+    let locks = view
+        .keys_of_session(session.id, LOCKS_MAX)?
+        .into_iter()
+        .map(|entry| HeldLock { key: String::from_utf8_lossy(entry.key).into_owned(), lock_index: entry.lock_index });
+    Ok(SessionStatus {
+        id: id::text(session.id),
+        name: session.name.to_owned(),
+        node: session.node.to_owned(),
+        ttl: if session.ttl_ms == 0 { String::new() } else { session.ttl.to_owned() },
+        expires_at: None,
+        expires_in_ms: None,
+        behavior: session.behavior.word().to_owned(),
+        lock_delay_ms: millis(Duration::from_nanos(session.lock_delay_ns)),
+        checks: session.all_checks().into_iter().map(str::to_owned).collect(),
+        locks: locks.collect(),
+    })
+}

@@ -1,0 +1,62 @@
+//! `/v1/health/*`: checks, and services with their checks.
+
+use crate::http::context::ApiRequest;
+use crate::http::filter::{CHECK, CHECKED_INSTANCE};
+use crate::http::protocol::error::ApiError;
+use crate::http::protocol::query::parse_bool;
+use crate::http::read::Query;
+use crate::http::route::{DC, Handler, PRETTY, Param, Route, RouteBuilder};
+use crate::http::routes::catalog::asked;
+use crate::http::routes::catalog::choice::{CACHED, FILTER, NEAR, NODE_META, TAG};
+use crate::http::routes::catalog::query::What;
+use konsul_state::CheckStatus;
+use std::sync::Arc;
+
+pub(crate) const ROUTES: &[Route] = &[
+    RouteBuilder::catalog("/v1/health/service/{service}", "List the instances of a service with their checks")
+        .params(&[SERVICE, PASSING, TAG, NODE_META, NEAR, FILTER, CACHED, DC, PRETTY])
+        .handler(Handler::Query(service)),
+    RouteBuilder::catalog("/v1/health/checks/{service}", "List the checks of a service")
+        .params(&[SERVICE, NODE_META, NEAR, FILTER, DC, PRETTY])
+        .handler(Handler::Query(of_service)),
+    RouteBuilder::catalog("/v1/health/node/{node}", "List the checks of a host")
+        .params(&[NODE, FILTER, DC, PRETTY])
+        .handler(Handler::Query(of_node)),
+    RouteBuilder::catalog("/v1/health/state/{state}", "List the checks with a status")
+        .params(&[STATE, NODE_META, NEAR, FILTER, DC, PRETTY])
+        .handler(Handler::Query(in_state)),
+];
+
+const SERVICE: Param = Param::new("service", "Name of the service.");
+const NODE: Param = Param::new("node", "Name of the host.");
+const STATE: Param = Param::new("state", "any, passing, warning or critical.");
+pub(crate) const PASSING: Param =
+    Param::new("passing", "Only instances whose checks all pass, including those of their hosts.");
+
+fn service(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    let name = request.name_in_path("Missing service name")?;
+    asked(request, What::Checked { name, passing: is_passing(request)? }, CHECKED_INSTANCE)
+}
+
+fn of_service(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    asked(request, What::ChecksOfService { name: request.name_in_path("Missing service name")? }, CHECK)
+}
+
+fn of_node(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    asked(request, What::ChecksOfNode { name: request.name_in_path("Missing node name")? }, CHECK)
+}
+
+fn in_state(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    let state = request.name_in_path("Missing check state")?;
+    let status = CheckStatus::of_word(&state);
+    asked(request, What::ChecksInState { status, is_any: state == "any" }, CHECK)
+}
+
+/// Returns the value of `passing`. Without a value the parameter means true, but unlike other parameters it can also be false.
+pub(crate) fn is_passing(request: &ApiRequest<'_>) -> Result<bool, ApiError> {
+    match request.query.first("passing") {
+        None => Ok(false),
+        Some(b"") => Ok(true),
+        Some(text) => parse_bool(text).ok_or_else(|| ApiError::bad_request("Invalid value for ?passing")),
+    }
+}

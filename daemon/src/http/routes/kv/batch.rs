@@ -1,0 +1,200 @@
+//! `/v1/batch`: many key/value writes in one log entry.
+
+use crate::acl::Guard;
+use crate::go_format::object::{self, Members, Object, Wrong};
+use crate::http::audited;
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::error::{ApiError, ApiResult, status};
+use crate::http::protocol::upload::{self, Limit, Upload};
+use crate::http::route::{Acl, Handler, Method, Param, RequestBody, Route, RouteBuilder};
+use crate::http::routes::kv;
+use crate::http::routes::kv::command_cost;
+use crate::raft::Consistency;
+use konsul_api::batch::BatchAnswer;
+use konsul_api::number::to_u64;
+use konsul_state::{Command, Keep, KvBatch, KvBatchOutcome, KvWrite, View};
+use std::borrow::Cow;
+
+pub(crate) const ROUTES: &[Route] = &[route(Method::Put), route(Method::Post)];
+
+const fn route(method: Method) -> Route {
+    RouteBuilder::write(method, "/v1/batch", "Write many keys in one log entry")
+        .acl(Acl::Operations)
+        .params(&[UNDOABLE])
+        .body(RequestBody::json::<Batch<'static>>())
+        .with_json_errors()
+        .handler(Handler::Member(|context, request, body| Box::pin(write(context, request, body))))
+}
+
+const UNDOABLE: Param = Param::new(
+    "undoable",
+    "Keep the old values in the history, also of keys that this client created a moment ago. If it cannot keep the values of \
+     the deleted keys, change nothing. Not for `delete-tree`.",
+);
+
+/// The body of a batch.
+#[derive(Debug, Default)]
+struct Batch<'b> {
+    atomic: bool,
+    ops: Option<Vec<Write<'b>>>,
+}
+
+/// One write. Which members it has depends on `op`.
+#[derive(Debug, Default)]
+struct Write<'b> {
+    op: Cow<'b, [u8]>,
+    key: Option<Cow<'b, [u8]>>,
+    prefix: Option<Cow<'b, [u8]>>,
+    value: Option<Vec<u8>>,
+    flags: Option<u64>,
+    index: Option<u64>,
+}
+
+impl<'b> Object<'b> for Batch<'b> {
+    fn members(&mut self, list: &mut Members<'b>) {
+        list.member("atomic", &mut self.atomic, "One write that does not apply undoes the others.");
+        list.member("ops", &mut self.ops, "The writes, in the order in which they are applied.");
+        list.require(&["ops"]);
+    }
+}
+
+impl<'b> Object<'b> for Write<'b> {
+    fn members(&mut self, list: &mut Members<'b>) {
+        let ops = ["set", "cas", "delete", "delete-cas", "delete-tree"];
+        list.one_of("op", &mut self.op, &ops, "What the write does.");
+        list.member("key", &mut self.key, "The key; every write but `delete-tree` has one.");
+        list.member("prefix", &mut self.prefix, "For `delete-tree`: deletes every key that starts with it.");
+        list.member("value", &mut self.value, "The value, for `set` and `cas`.");
+        list.member("flags", &mut self.flags, "A number that is stored with the value.");
+        list.member("index", &mut self.index, "The ModifyIndex that `cas` and `delete-cas` compare with.");
+        list.require(&["op"]);
+    }
+}
+
+impl Write<'_> {
+    /// Returns the write, or `None` if its members are not those of its `op`.
+    fn command(&self) -> Option<KvWrite<'_>> {
+        let (value, flags) = (self.value.as_deref().unwrap_or_default(), self.flags.unwrap_or_default());
+        let has_value = self.value.is_some() || self.flags.is_some();
+        match (&*self.op, self.key.as_deref(), self.prefix.as_deref(), self.index) {
+            (b"set", Some(key), None, None) => Some(KvWrite::Set { key, value, flags }),
+            (b"cas", Some(key), None, Some(index)) => Some(KvWrite::Cas { key, value, flags, index }),
+            _ if has_value => None,
+            (b"delete", Some(key), None, None) => Some(KvWrite::Delete { key }),
+            (b"delete-cas", Some(key), None, Some(index)) => Some(KvWrite::DeleteCas { key, index }),
+            (b"delete-tree", None, Some(prefix), None) => Some(KvWrite::DeleteTree { prefix }),
+            _ => None,
+        }
+    }
+}
+
+async fn write(context: &Context, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let limits = context.host.limits.hold();
+    let limit = Limit { bytes_max: limits.batch_bytes_max, advice: "Raise `http.batch_bytes_max` to accept it." };
+    let text = upload::read(body, limit).await?;
+    let bad = |why: String| ApiError::bad_request(format!("batch: {why}"));
+    let Batch { atomic, ops } = object::read(&text).map_err(|wrong: Wrong| bad(wrong.in_words()))?;
+    let ops = ops.ok_or_else(|| bad("`ops` is missing".to_owned()))?;
+    let batch = KvBatch { atomic, ops: checked(&ops, limits.batch_ops_max, limits.value_bytes_max)? };
+    if batch.ops.iter().any(|op| matches!(op, KvWrite::DeleteTree { .. })) {
+        command_cost::check(context, &Command::Batch(batch.clone())).await?;
+    }
+    let is_undoable = api_request.query.has("undoable");
+    let changes = context.changes(api_request).keeping(if is_undoable { Keep::Required } else { Keep::Usual });
+    if is_undoable {
+        check_undoable(context, api_request, &batch).await?;
+    }
+    let may_all = |guard: &Guard, _: &View| batch.ops.iter().try_for_each(|op| kv::may(guard, op));
+    let proposed = changes.propose(&batch, may_all);
+    let trees = audited::deleted_trees(&batch.ops);
+    let committed =
+        audited::deleting(context, api_request, &trees, proposed, |committed| committed.outcome.applied).await;
+    let committed = committed.map_err(ApiError::conflict_if_refused)?;
+    let KvBatchOutcome { applied, results } = committed.outcome;
+    let undone = atomic && results.contains(&false);
+    let mut response = api_request.serialized(&BatchAnswer { applied, index: committed.index.get(), results });
+    if undone {
+        *response.status_mut() = status::UNDONE;
+    }
+    Ok(response)
+}
+
+/// Refuses a batch that deletes values which the history cannot keep. This is not decided when the batch is applied, because older members
+/// would apply it. If other clients delete many values at the same moment, some may still be lost.
+async fn check_undoable(context: &Context, request: &ApiRequest<'_>, batch: &KvBatch<'_>) -> Result<(), ApiError> {
+    let consensus = &context.cluster.consensus;
+    let permit = consensus.permit(Consistency::Leader).await?;
+    // First, because the reason of a refusal depends on the values.
+    let guard = context.fresh_guard(request).await?;
+    batch.ops.iter().try_for_each(|write| kv::may(&guard, write))?;
+    let mut deleted = Vec::new();
+    for write in &batch.ops {
+        match *write {
+            KvWrite::Delete { key } | KvWrite::DeleteCas { key, .. } => deleted.push(key),
+            KvWrite::Set { .. } | KvWrite::Cas { .. } => {}
+            KvWrite::DeleteTree { .. } => {
+                let text =
+                    "batch: `undoable` does not support `delete-tree`; use `DELETE /v1/kv/PREFIX?recurse&undoable`";
+                return Err(ApiError::bad_request(text));
+            }
+        }
+    }
+    let now = consensus.state().cluster_clock().now();
+    let refusal = consensus.view(&permit)?.kv_deletion_refusal(deleted, now.cluster_ms)?;
+    refusal.map_or(Ok(()), |text| Err(ApiError::conflict(text)))
+}
+
+/// Returns the writes, if there are not too many, and each is valid.
+fn checked<'b>(ops: &'b [Write<'_>], ops_max: usize, value_bytes_max: u64) -> Result<Vec<KvWrite<'b>>, ApiError> {
+    if ops.len() > ops_max {
+        return Err(ApiError::too_large(format!("batch: {} operations, at most {ops_max} are accepted", ops.len())));
+    }
+    let mut writes = Vec::with_capacity(ops.len());
+    for (n, op) in ops.iter().enumerate() {
+        let bad = |why: &str| ApiError::bad_request(format!("batch: operation {n}: {why}"));
+        let write = op.command().ok_or_else(|| bad(FORMS))?;
+        let key = op.key.as_deref().or(op.prefix.as_deref()).unwrap_or_default();
+        if key.is_empty() && op.prefix.is_none() {
+            return Err(bad("Missing key name"));
+        }
+        if let Some(text) = kv::too_long(key) {
+            return Err(bad(&text));
+        }
+        let bytes = to_u64(op.value.as_ref().map_or(0, Vec::len));
+        if bytes > value_bytes_max {
+            let text = format!("batch: operation {n}: value of {bytes} bytes, at most {value_bytes_max} are accepted");
+            return Err(ApiError::too_large(text));
+        }
+        writes.push(write);
+    }
+    Ok(writes)
+}
+
+/// Explains which members a write has.
+const FORMS: &str = "`set` has a key, a value and flags, `cas` also an index; `delete` has a key, `delete-cas` also an index; \
+                     `delete-tree` has a prefix";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_is_checked_before_it_is_proposed() {
+        let error = |text: &str| {
+            let ops: Vec<Write<'_>> = object::read(text.as_bytes()).unwrap();
+            checked(&ops, 2, 3).map_or_else(|error| error.to_string(), |writes| format!("{writes:?}"))
+        };
+        let writes = error(r#"[{"op":"set","key":"a","value":"b25l"},{"op":"delete-tree","prefix":""}]"#);
+        assert!(writes.starts_with("[Set {") && writes.contains("DeleteTree"), "{writes}");
+        assert_eq!(error(r#"[{"op":"delete","key":""}]"#), "batch: operation 0: Missing key name");
+        assert!(error(r#"[{"op":"set","key":"a","value":"b25lMQ=="}]"#).contains("value of 4 bytes, at most 3"));
+        for wrong in
+            [r#"{"op":"cas","key":"a"}"#, r#"{"op":"delete","key":"a","value":""}"#, r#"{"op":"get","key":"a"}"#]
+        {
+            assert!(error(&format!("[{wrong}]")).contains("operation 0: `set` has a key"), "{wrong}");
+        }
+        let op = r#"{"op":"delete","key":"a"}"#;
+        assert!(error(&format!("[{op},{op},{op}]")).contains("3 operations, at most 2"));
+        assert!(error(&format!(r#"[{{"op":"delete","key":"{}"}}]"#, "a".repeat(1025))).contains("too long"));
+    }
+}

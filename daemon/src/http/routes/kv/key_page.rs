@@ -1,0 +1,243 @@
+//! `/v1/cluster/keys/<prefix>`: one level of the tree of keys, page by page. Reads only the entries that it returns, however many keys
+//! there are.
+
+use super::{KEY, LITERAL, changes, check_key};
+use crate::acl::Guard;
+use crate::http::context::ApiRequest;
+use crate::http::limits::LiveLimits;
+use crate::http::protocol::error::ApiError;
+use crate::http::read::query::{Answer, Large, Query, ReadResult};
+use crate::http::route::{Acl, Handler, Method, PRETTY, Param, Reads, Route, RouteBuilder};
+use crate::http::routes::session::id;
+use crate::watch::Topic;
+use konsul_api::key_page::{KeyPage, KeySummary};
+use konsul_api::number::to_u64;
+use konsul_state::{Index, Resource, StateError, View, Watched};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+pub(crate) const ROUTES: &[Route] =
+    &[RouteBuilder::cluster(Method::Get, "/v1/cluster/keys/{key}", "List one level of the tree of keys, page by page")
+        .acl(Acl::Read(Resource::Key))
+        .reads(Reads::Blocking)
+        .params(&[KEY, AFTER, LIMIT, LITERAL, PRETTY])
+        .handler(Handler::Query(read))];
+
+const AFTER: Param = Param::new("after", "Only keys after this one: the member `next` of the previous page.");
+const LIMIT: Param = Param::new("limit", "The most keys and folders of a page, at most 1000. Default: 200.");
+
+const SEPARATOR: &[u8] = b"/";
+const LIMIT_MAX: u64 = 1_000;
+/// Also the number of entries that the threads that serve requests read themselves.
+const LIMIT_USUAL: usize = 200;
+const PREVIEW_CHARS: usize = 80;
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct KeyLevel {
+    prefix: Box<[u8]>,
+    after: Option<Box<[u8]>>,
+    limit: usize,
+    pretty: bool,
+}
+
+fn read(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    let prefix = request.rest;
+    check_key(prefix, true)?;
+    let after = request.query.given("after");
+    if after.is_some_and(|after| !after.starts_with(prefix)) {
+        return Err(ApiError::bad_request("`after` must begin with the prefix in the path"));
+    }
+    let limit = match request.query.uint("limit")? {
+        None => LIMIT_USUAL,
+        Some(limit @ 1..=LIMIT_MAX) => usize::try_from(limit).unwrap_or(LIMIT_USUAL),
+        Some(_) => return Err(ApiError::bad_request(format!("`limit` must be between 1 and {LIMIT_MAX}"))),
+    };
+    Ok(Arc::new(KeyLevel { prefix: prefix.into(), after: after.map(Into::into), limit, pretty: request.pretty() }))
+}
+
+/// Returns the index of all keys. That of one level would be the newest of all keys below it, which would all have to be read. So a client
+/// may be answered although nothing below its prefix has changed.
+fn index(view: &View) -> Result<Index, StateError> {
+    Ok(view.kv_get(b"")?.1)
+}
+
+impl Query for KeyLevel {
+    fn topics(&self) -> Vec<Topic> {
+        vec![Topic::prefix(Watched::Kv, &self.prefix)]
+    }
+
+    fn index(&self, view: &View) -> Result<Option<Index>, ApiError> {
+        Ok(Some(index(view)?))
+    }
+
+    fn look(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
+        guard.require_list(&self.prefix)?;
+        let index = index(view)?;
+        // Before a client gets the first key that it may see, many others may be skipped.
+        let is_short = self.limit <= LIMIT_USUAL && guard.shows_tree(&self.prefix);
+        if !is_short && index.get() > seen {
+            return Ok(None);
+        }
+        ReadResult::of(index, seen, || self.answer(view, guard, limits)).map(Some)
+    }
+
+    fn large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<Large, ApiError> {
+        guard.require_list(&self.prefix)?;
+        ReadResult::of(index(view)?, 0, || self.answer(view, guard, limits)).map(Large::Whole)
+    }
+}
+
+impl KeyLevel {
+    fn answer(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<Answer, ApiError> {
+        Answer::serialized(&self.page(view, guard)?, self.pretty, limits)
+    }
+
+    fn page(&self, view: &View, guard: &Guard) -> Result<KeyPage, StateError> {
+        let mut keys: Vec<&[u8]> = Vec::new();
+        let mut has_more = false;
+        if guard.may_list(&self.prefix) {
+            let walked = view.kv_keys_after(&self.prefix, SEPARATOR, self.after.as_deref(), |key| {
+                if !self.shows(guard, key) {
+                    return ControlFlow::Continue(());
+                }
+                if keys.len() == self.limit {
+                    return ControlFlow::Break(());
+                }
+                keys.push(key);
+                ControlFlow::Continue(())
+            })?;
+            has_more = walked.is_break();
+        } else {
+            guard.hide();
+        }
+        let next = keys.last().filter(|_| has_more).map(|key| text(key));
+        let entries = keys.into_iter().map(|key| self.summary(view, key)).collect::<Result<_, _>>()?;
+        Ok(KeyPage { entries, next })
+    }
+
+    /// Returns the length of the folder that is listed. The prefix may continue with the beginning of a name.
+    fn folder_bytes(&self) -> usize {
+        self.prefix.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1)
+    }
+
+    fn is_folder(&self, key: &[u8]) -> bool {
+        key.len() > self.prefix.len() && key.ends_with(SEPARATOR)
+    }
+
+    /// Returns whether the client may see this key, or anything in this folder.
+    fn shows(&self, guard: &Guard, key: &[u8]) -> bool {
+        if !self.is_folder(key) {
+            return guard.shows_key(key);
+        }
+        let is_shown = guard.may_list(key);
+        if !is_shown {
+            guard.hide();
+        }
+        is_shown
+    }
+
+    fn summary(&self, view: &View, key: &[u8]) -> Result<KeySummary, StateError> {
+        let is_folder = self.is_folder(key);
+        let entry = if is_folder { None } else { view.kv_get(key)?.0 };
+        let written = if is_folder { None } else { view.kv_written(key)? };
+        Ok(KeySummary {
+            name: text(&key[self.folder_bytes()..]),
+            key: text(key),
+            is_folder,
+            size: entry.map_or(0, |entry| to_u64(entry.value.len())),
+            preview: entry.and_then(|entry| preview(entry.value)),
+            flags: entry.map_or(0, |entry| entry.flags),
+            index: entry.map_or(0, |entry| entry.modify_index.get()),
+            time: written.as_ref().and_then(|written| written.time_ms),
+            writer: written.map(|written| changes::writer(view, &written)).transpose()?,
+            lock: entry.and_then(|entry| entry.session).map(id::text),
+        })
+    }
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// Returns the beginning of a text; `None`: the value is no text.
+fn preview(value: &[u8]) -> Option<String> {
+    // No character has more than four bytes.
+    let head = &value[..value.len().min(4 * PREVIEW_CHARS)];
+    let valid = match std::str::from_utf8(head) {
+        Ok(_) => head.len(),
+        // The last character was cut.
+        Err(error) if error.error_len().is_none() && head.len() < value.len() => error.valid_up_to(),
+        Err(_) => return None,
+    };
+    let text = std::str::from_utf8(&head[..valid]).ok()?;
+    let is_text = text.chars().all(|c| c.is_whitespace() || !c.is_control());
+    is_text.then(|| text.chars().take(PREVIEW_CHARS).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::Scratch;
+    use konsul_state::{Command, KvWrite, Outcome};
+
+    fn filled(keys: &[&str]) -> (tempfile::TempDir, Scratch) {
+        let dir = tempfile::tempdir().unwrap();
+        let scratch = Scratch::make(dir.path()).unwrap();
+        let mut batch = scratch.store().batch().unwrap();
+        for (index, key) in (1..).zip(keys) {
+            let mut command = Vec::new();
+            let write = KvWrite::Set { key: key.as_bytes(), value: b"v", flags: 7 };
+            Command::Kv(write).encode(&mut command);
+            assert!(!matches!(batch.apply(Index::new(index), &command).unwrap(), Outcome::Refused(_)), "{key}");
+        }
+        batch.commit().unwrap();
+        (dir, scratch)
+    }
+
+    fn names(page: &KeyPage) -> Vec<&str> {
+        page.entries.iter().map(|entry| entry.name.as_str()).collect()
+    }
+
+    #[test]
+    fn pages_continue_where_the_last_one_ended_and_a_folder_is_one_entry() {
+        let mut keys: Vec<String> = (0..50).map(|n| format!("app/many/{n}")).collect();
+        keys.extend(["app/", "app/a", "app/z", "other"].map(str::to_owned));
+        let (_dir, scratch) = filled(&keys.iter().map(String::as_str).collect::<Vec<_>>());
+        let view = scratch.store().view().unwrap();
+        let page = |prefix: &str, after: Option<&str>, limit| {
+            let after = after.map(|after| after.as_bytes().into());
+            KeyLevel { prefix: prefix.as_bytes().into(), after, limit, pretty: false }
+                .page(&view, &Guard::OPEN)
+                .unwrap()
+        };
+        let first = page("app/", None, 3);
+        assert_eq!((names(&first), first.next.as_deref()), (vec!["", "a", "many/"], Some("app/many/")));
+        assert!(first.entries[2].is_folder && !first.entries[0].is_folder);
+        let entry = &first.entries[1];
+        assert_eq!((entry.key.as_str(), entry.size, entry.preview.as_deref()), ("app/a", 1, Some("v")));
+        let second = page("app/", first.next.as_deref(), 3);
+        assert_eq!((names(&second), second.next.as_deref()), (vec!["z"], None));
+        assert_eq!(names(&page("", None, 10)), ["app/", "other"]);
+        assert_eq!(names(&page("app/m", None, 10)), ["many/"]);
+        assert_eq!(names(&page("none/", None, 10)), [""; 0]);
+    }
+
+    #[test]
+    fn only_text_has_a_preview() {
+        let long = "é".repeat(1_000);
+        let table = [
+            (&b""[..], Some(String::new())),
+            (b"a\n\tb", Some("a\n\tb".to_owned())),
+            (b"a\0b", None),
+            (b"\xff\xfe", None),
+            (long.as_bytes(), Some("é".repeat(PREVIEW_CHARS))),
+        ];
+        for (value, expected) in table {
+            assert_eq!(preview(value), expected, "{value:?}");
+        }
+        // A character that is cut by the end of what is read.
+        let cut = format!("a{}", "€".repeat(500));
+        assert_eq!(preview(cut.as_bytes()).map(|text| text.chars().count()), Some(PREVIEW_CHARS));
+        assert_eq!(preview(&cut.as_bytes()[..3]), None);
+    }
+}

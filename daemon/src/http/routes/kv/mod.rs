@@ -1,0 +1,245 @@
+//! `/v1/kv/<key>`: reads, writes and deletes keys, as Consul does.
+
+pub(crate) mod batch;
+pub(crate) mod changes;
+pub(crate) mod command_cost;
+mod delete_tree;
+pub(crate) mod history;
+pub(crate) mod key_page;
+mod query;
+
+use crate::acl::Guard;
+use crate::http::audited;
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::body::Body;
+use crate::http::protocol::error::ApiError;
+use crate::http::protocol::headers::{self, value};
+use crate::http::protocol::query::QueryString;
+use crate::http::protocol::upload::{self, Upload};
+use crate::http::read::Query;
+use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder};
+use crate::http::routes::session::id;
+use bytes::Bytes;
+use hyper::Response;
+use konsul_state::{KEY_BYTES_MAX, Keep, KvWrite, Level, LockWrite, Resource};
+use query::{KvQuery, Shape};
+use std::sync::Arc;
+
+pub(crate) const ROUTES: &[Route] = &[
+    RouteBuilder::get(PATH, "Read a key, a tree or a list of keys")
+        .reads(Reads::Blocking)
+        .params(&[KEY, RAW, RECURSE_GET, KEYS, SEPARATOR, LITERAL, DC, PRETTY])
+        .acl(Acl::Read(Resource::Key))
+        .handler(Handler::Query(read)),
+    RouteBuilder::write(Method::Put, PATH, "Write a key; the body is the value")
+        .reads(Reads::Checked)
+        .params(&[KEY, CAS_PUT, FLAGS, ACQUIRE, RELEASE, UNDOABLE, LITERAL, DC])
+        .acl(Acl::Write(Resource::Key))
+        .body(RequestBody::Bytes { about: "The value." })
+        .handler(Handler::Member(|context, request, body| Box::pin(put(context, request, body)))),
+    RouteBuilder::write(Method::Delete, PATH, "Delete a key or a tree")
+        .reads(Reads::Checked)
+        .params(&[KEY, RECURSE_DELETE, CAS_DELETE, UNDOABLE, LITERAL, DC])
+        .acl(Acl::Write(Resource::Key))
+        .handler(Handler::Member(|context, request, _| Box::pin(delete(context, request)))),
+];
+
+const PATH: &str = "/v1/kv/{key}";
+const KEY: Param = Param::new("key", "A key of up to 1024 bytes, or a prefix; it may contain slashes.");
+const CAS_PUT: Param = Param::new("cas", "Write only if the key's ModifyIndex is this; 0: only if it is absent.");
+const CAS_DELETE: Param = Param::new("cas", "Delete only if the key's ModifyIndex is this.");
+const FLAGS: Param = Param::new("flags", "An unsigned number that is stored with the value.");
+const ACQUIRE: Param = Param::new("acquire", "Acquire the lock for this session.");
+const RELEASE: Param = Param::new("release", "Release the lock of this session.");
+const RECURSE_GET: Param = Param::new("recurse", "Every entry whose key starts with the path.");
+const RECURSE_DELETE: Param = Param::new("recurse", "Delete every key that starts with the path.");
+const KEYS: Param = Param::new("keys", "Only the keys that start with the path.");
+const SEPARATOR: Param = Param::new("separator", "Cut each key after the first separator behind the prefix.");
+const LITERAL: Param = Param::new(
+    konsul_api::kv::LITERAL,
+    "Use the key exactly as in the path, decoded once, even if it begins with `/` or contains `//`, `.`, `..` or \
+     unprintable characters. Escape its slashes (%2F), so that libraries and proxies do not change the path.",
+);
+const UNDOABLE: Param =
+    Param::new("undoable", "Keep the old values in the history in any case; if it cannot keep them, change nothing.");
+const RAW: Param = Param::new("raw", "Return the value itself instead of JSON.");
+
+/// `GET`: reads one entry, a value, a tree, or a list of keys.
+fn read(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    let shape = shape(request);
+    check_key(request.rest, matches!(shape, Shape::Tree | Shape::Keys { .. }))?;
+    Ok(Arc::new(KvQuery { shape, pretty: request.pretty(), key: request.rest.into() }))
+}
+
+fn shape(request: &ApiRequest<'_>) -> Shape {
+    let query = &request.query;
+    if query.has("keys") {
+        let separator = query.first("separator").filter(|separator| !separator.is_empty());
+        // Consul's API has always accepted this misspelling.
+        let separator = separator.or_else(|| query.first("seperator")).unwrap_or_default();
+        return Shape::Keys { separator: separator.into() };
+    }
+    if query.has("recurse") {
+        Shape::Tree
+    } else if query.has("raw") {
+        Shape::Raw
+    } else {
+        Shape::Entry
+    }
+}
+
+/// `PUT`: writes the body as the value.
+async fn put(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Result<Response<Body>, ApiError> {
+    let key = request.rest;
+    check_key(key, false)?;
+    request.query.exclusive(&["cas", "acquire", "release"])?;
+    request.query.exclusive(&["undoable", "acquire"])?;
+    request.query.exclusive(&["undoable", "release"])?;
+    let flags = request.query.uint("flags")?.unwrap_or(0);
+    let cas = request.query.uint("cas")?;
+    let lock = lock(&request.query)?;
+    let value = upload::read(body, context.value_limit()).await?;
+    if let Some((acquire, session)) = lock {
+        let write = LockWrite { acquire, key, value: &value, flags, session };
+        let locked = context.changes(request).propose(&write, |guard, _| may_write(guard, key)).await?;
+        return Ok(truth(locked.outcome, request.pretty()));
+    }
+    let write = match cas {
+        None => KvWrite::Set { key, value: &value, flags },
+        Some(index) => KvWrite::Cas { key, value: &value, flags, index },
+    };
+    propose(context, request, write).await
+}
+
+/// Returns the session, and whether it acquires (`true`) or releases the lock.
+fn lock(query: &QueryString<'_>) -> Result<Option<(bool, [u8; 16])>, ApiError> {
+    let (acquire, session) = match (query.first("acquire"), query.first("release")) {
+        (Some(session), _) => (true, session),
+        (None, Some(session)) => (false, session),
+        (None, None) => return Ok(None),
+    };
+    id::of_lock(session, acquire).map(|id| Some((acquire, id))).map_err(ApiError::refused)
+}
+
+/// `DELETE`: deletes a key, or with `?recurse` everything under a prefix.
+async fn delete(context: &Context, request: &ApiRequest<'_>) -> Result<Response<Body>, ApiError> {
+    let key = request.rest;
+    request.query.exclusive(&["recurse", "cas"])?;
+    let recurse = request.query.has("recurse");
+    check_key(key, recurse)?;
+    let cas = request.query.uint("cas")?;
+    let write = match cas {
+        _ if recurse && request.query.has("undoable") => KvWrite::DeleteTree { prefix: key },
+        _ if recurse => {
+            let deleting = delete_tree::delete(context, request, key);
+            let deleted = audited::deleting(context, request, &[key], deleting, |is_done| *is_done).await?;
+            return Ok(truth(deleted, request.pretty()));
+        }
+        None => KvWrite::Delete { key },
+        Some(index) => KvWrite::DeleteCas { key, index },
+    };
+    propose(context, request, write).await
+}
+
+async fn propose(context: &Context, request: &ApiRequest<'_>, write: KvWrite<'_>) -> Result<Response<Body>, ApiError> {
+    let is_undoable = request.query.has("undoable");
+    let changes = context.changes(request).keeping(if is_undoable { Keep::Required } else { Keep::Usual });
+    let proposed = async {
+        let written = changes.propose(&write, |guard, _| may(guard, &write)).await;
+        // The history may refuse the write, which is a conflict and not an error of Consul's API.
+        if is_undoable { written.map_err(ApiError::conflict_if_refused) } else { written }
+    };
+    let trees = audited::deleted_trees([&write]);
+    let written = audited::deleting(context, request, &trees, proposed, |written| written.outcome).await?;
+    Ok(truth(written.outcome, request.pretty()))
+}
+
+fn may_write(guard: &Guard, key: &[u8]) -> Result<(), ApiError> {
+    Ok(guard.require(Resource::Key, key, Level::Write)?)
+}
+
+/// Checks whether the client has the right to perform this write.
+pub(crate) fn may(guard: &Guard, write: &KvWrite<'_>) -> Result<(), ApiError> {
+    match *write {
+        KvWrite::Set { key, .. }
+        | KvWrite::Cas { key, .. }
+        | KvWrite::Delete { key }
+        | KvWrite::DeleteCas { key, .. } => may_write(guard, key),
+        KvWrite::DeleteTree { prefix } => Ok(guard.require_tree(prefix)?),
+    }
+}
+
+/// Returns `true` or `false` as JSON.
+fn truth(applied: bool, pretty: bool) -> Response<Body> {
+    let text: &'static [u8] = match (applied, pretty) {
+        (true, false) => b"true",
+        (false, false) => b"false",
+        (true, true) => b"true\n",
+        (false, true) => b"false\n",
+    };
+    headers::ok(value::JSON, Body::Whole(Bytes::from_static(text)))
+}
+
+/// Checks a key or a prefix. Only a prefix may be empty. Consul has no limit for the length, but the store has one.
+fn check_key(key: &[u8], is_prefix: bool) -> Result<(), ApiError> {
+    match too_long(key) {
+        _ if key.is_empty() && !is_prefix => Err(ApiError::bad_request("Missing key name")),
+        Some(text) => Err(ApiError::bad_request(text)),
+        None => Ok(()),
+    }
+}
+
+/// Returns the error if the key is too long.
+pub(crate) fn too_long(key: &[u8]) -> Option<String> {
+    (key.len() > KEY_BYTES_MAX)
+        .then(|| format!("Key is too long: {} bytes, at most {KEY_BYTES_MAX} bytes are accepted", key.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::acl::{Caller, Principal};
+    use crate::http::protocol::client::Client;
+    use crate::http::protocol::query::ReadOptions;
+    use hyper::Uri;
+    use hyper::header::HeaderMap;
+
+    #[test]
+    fn the_parameters_determine_the_form_of_the_answer() {
+        let (uri, headers) = (Uri::default(), HeaderMap::new());
+        let client = Client::Remote(([10, 0, 0, 1], 1).into());
+        let keys = |separator: &str| Shape::Keys { separator: separator.as_bytes().into() };
+        let table = [
+            ("", Shape::Entry),
+            ("raw&pretty", Shape::Raw),
+            ("recurse&raw", Shape::Tree),
+            ("keys&recurse", keys("")),
+            ("keys&separator=/", keys("/")),
+            ("keys&seperator=%2F", keys("/")),
+        ];
+        for (raw, expected) in table {
+            let query = QueryString::parse(Some(raw)).unwrap();
+            let request = ApiRequest {
+                client: &client,
+                asker: Caller::of(Principal::Anybody),
+                uri: &uri,
+                headers: &headers,
+                rest: b"",
+                query,
+                datacenter: "dc1",
+                node_name: "n1",
+                options: ReadOptions::default(),
+            };
+            assert_eq!(shape(&request), expected, "{raw}");
+        }
+    }
+
+    #[test]
+    fn a_key_is_there_and_fits() {
+        assert_eq!(check_key(b"", false).unwrap_err().to_string(), "Missing key name");
+        check_key(b"", true).unwrap();
+        check_key(&[b'a'; 1024], false).unwrap();
+        let error = check_key(&[b'a'; 1025], true).unwrap_err();
+        assert!(error.to_string().contains("1025 bytes, at most 1024"), "{error}");
+    }
+}

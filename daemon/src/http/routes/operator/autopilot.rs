@@ -1,0 +1,340 @@
+//! `/v1/operator/autopilot/*`: autopilot's configuration and its view of the servers, in Consul's format. Every node answers.
+
+use crate::cluster::audit::event;
+use crate::go_format::duration;
+use crate::go_format::json::{Kind, Value};
+use crate::go_format::object::{self, JsonType as _, Members, Nanos, Object, Place, Wrong};
+use crate::http::audited::{Attempt, changes};
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::error::{ApiError, ApiResult, status};
+use crate::http::protocol::headers::value;
+use crate::http::protocol::query::{self, parse_duration};
+use crate::http::protocol::upload::{self, Limit, Upload};
+use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder};
+use crate::http::routes::operator::raft::uuid;
+use crate::leader::{CONSUL_VERSION, Report, ServerReport};
+use crate::raft::{AutopilotConfig, Consensus, Consistency, RecordError, Status, StoredAutopilotConfig};
+use crate::raft_types::NodeInfo;
+use bytes::Bytes;
+use hyper::header::CONTENT_TYPE;
+use konsul_api::operator::{AutopilotConfiguration, AutopilotHealth, AutopilotState, ServerHealth, ServerState};
+use konsul_api::time::rfc3339;
+use konsul_state::Resource;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+pub(crate) const ROUTES: &[Route] = &[
+    read("/v1/operator/autopilot/configuration", "Read the configuration of autopilot")
+        .reads(Reads::Consistency)
+        .handler(Handler::Member(|context, request, _| Box::pin(configuration(context, request)))),
+    RouteBuilder::write(Method::Put, "/v1/operator/autopilot/configuration", "Configure autopilot")
+        .acl(Acl::Write(Resource::Operator))
+        .params(&[CAS, DC, PRETTY])
+        .body(RequestBody::json::<AutopilotConfig>())
+        .handler(Handler::Member(|context, request, body| Box::pin(configure(context, request, body)))),
+    read("/v1/operator/autopilot/health", "Read the health of the servers; 429 if one is not healthy")
+        .handler(Handler::Member(|context, request, _| Box::pin(health(context, request)))),
+    read("/v1/operator/autopilot/state", "Read the health and the roles of the servers, and what autopilot waits for")
+        .handler(Handler::Member(|context, request, _| Box::pin(state(context, request)))),
+];
+
+const CAS: Param = Param::new("cas", "Write only if the configuration's ModifyIndex is this.");
+
+const fn read(template: &'static str, summary: &'static str) -> RouteBuilder {
+    RouteBuilder::get(template, summary).acl(Acl::Read(Resource::Operator)).params(&[DC, PRETTY])
+}
+
+const LIMIT: Limit = Limit { bytes_max: 64 * 1024, advice: "The body is the configuration of autopilot." };
+/// The most attempts of an unconditional write while other clients write as well.
+const TRIES: usize = 8;
+/// How often, and at which interval, a new leader is asked for its first report.
+const LOOKS: usize = 10;
+const LOOK: Duration = Duration::from_millis(100);
+/// A server that is silent for a shorter time is never called dead, even if the configuration says so, because an election takes a second.
+const DEAD_AFTER_MIN: Duration = Duration::from_secs(2);
+
+async fn configuration(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let view = context.requested_view(request.options).await?;
+    let stored = context.cluster.consensus.membership().autopilot_config_in(&view)?;
+    Ok(request.serialized(&shown(&stored)))
+}
+
+fn shown(stored: &StoredAutopilotConfig) -> AutopilotConfiguration {
+    let StoredAutopilotConfig { config: policy, create_index, modify_index } = stored;
+    let usual = AutopilotConfig::default().dead_server_after;
+    let dead_after = policy.dead_server_after;
+    AutopilotConfiguration {
+        cleanup_dead_servers: policy.cleanup_dead_servers,
+        last_contact_threshold: duration::text(policy.last_contact_threshold),
+        max_trailing_logs: policy.max_trailing_logs,
+        min_quorum: policy.min_quorum,
+        server_stabilization_time: duration::text(policy.server_stabilization),
+        dead_server_threshold: (dead_after != usual).then(|| duration::text(dead_after)),
+        redundancy_zone_tag: policy.redundancy_zone_tag.clone(),
+        disable_upgrade_migration: policy.disable_upgrade_migration,
+        upgrade_version_tag: policy.upgrade_version_tag.clone(),
+        create_index: *create_index,
+        modify_index: *modify_index,
+    }
+}
+
+/// Replaces the whole configuration: members that the body lacks get their defaults. Returns whether the configuration was written, which
+/// is only false if the condition of `?cas=` fails.
+async fn configure(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let text = upload::read(body, LIMIT).await?;
+    let policy = parse(&text)
+        .map_err(|why| ApiError::bad_request(format!("Bad request: Error parsing autopilot config: {why}")))?;
+    let cas = request.query.first("cas").map(query::parse_uint).transpose();
+    let cas = cas.map_err(|why| ApiError::bad_request(format!("Bad request: Error parsing cas value: {why}")))?;
+    let consensus = &context.cluster.consensus;
+    let mut attempt = Attempt::begin(context, request, event::AUTOPILOT_SET, "the configuration".to_owned());
+    let written = write(consensus, &policy, cas, &mut attempt).await;
+    match &written {
+        Ok(false) => attempt.end(&Err::<(), _>("it is no longer the one in `cas`")),
+        Ok(true) | Err(_) => attempt.end(&written),
+    }
+    Ok(request.serialized(&written?))
+}
+
+/// Writes the configuration. Returns false only if the condition `cas` fails.
+async fn write(
+    consensus: &Consensus,
+    policy: &AutopilotConfig,
+    cas: Option<u64>,
+    attempt: &mut Attempt,
+) -> Result<bool, ApiError> {
+    let plain = |stored: &StoredAutopilotConfig| {
+        let of_any_time = StoredAutopilotConfig { create_index: 0, modify_index: 0, ..stored.clone() };
+        serde_json::to_value(shown(&of_any_time)).expect("strings and numbers are JSON")
+    };
+    for _ in 0..TRIES {
+        // Read through the leader, because the state of this node may be older than the one that the client compares with.
+        let permit = consensus.permit(Consistency::Leader).await?;
+        let before = consensus.membership().autopilot_config_in(&consensus.view(&permit)?)?;
+        if cas.is_some_and(|cas| cas != before.modify_index) {
+            return Ok(false);
+        }
+        let after = StoredAutopilotConfig { config: policy.clone(), ..before.clone() };
+        attempt.was(changes(&plain(&before), &plain(&after)));
+        if consensus.membership().set_autopilot_config(&before, policy).await.map_err(refused)? {
+            return Ok(true);
+        }
+    }
+    Err(ApiError::refused("other clients repeatedly changed the configuration of autopilot; try again"))
+}
+
+fn refused(error: RecordError) -> ApiError {
+    match error {
+        RecordError::State { source } => source.into(),
+        RecordError::Propose { source, .. } => source.into(),
+        error @ RecordError::Contended { .. } => ApiError::Unexpected { what: error.to_string() },
+    }
+}
+
+impl Object<'_> for AutopilotConfig {
+    const NAME: &'static str = "AutopilotConfiguration";
+
+    fn members(&mut self, list: &mut Members<'_>) {
+        let about = "Whether dead servers lose their votes, and are removed after 72 hours.";
+        list.member("CleanupDeadServers", &mut self.cleanup_dead_servers, about);
+        let about = "A server that was silent for longer is not healthy.";
+        list.member_as::<Nanos, _>("LastContactThreshold", &mut self.last_contact_threshold, millis, about);
+        let about = "A server that is further behind than this many entries is not healthy.";
+        list.member("MaxTrailingLogs", &mut self.max_trailing_logs, about);
+        list.member("MinQuorum", &mut self.min_quorum, "The minimum number of voters that a clean-up leaves.");
+        let about = "The time for which a new server must be healthy before it votes.";
+        list.member_as::<Nanos, _>("ServerStabilizationTime", &mut self.server_stabilization, millis, about);
+        let about = "A server that was silent for this long is dead, until it returns. At least 2s.";
+        list.member_as::<Nanos, _>("DeadServerThreshold", &mut self.dead_server_after, millis, about);
+        list.member("RedundancyZoneTag", &mut self.redundancy_zone_tag, "Stored without effect.");
+        list.member("DisableUpgradeMigration", &mut self.disable_upgrade_migration, "Stored without effect.");
+        list.member("UpgradeVersionTag", &mut self.upgrade_version_tag, "Stored without effect.");
+        // Clients send back the members that they have read.
+        list.ignored::<u64>(&["CreateIndex", "ModifyIndex"]);
+    }
+}
+
+fn parse(text: &[u8]) -> Result<AutopilotConfig, String> {
+    let policy: AutopilotConfig = object::read(text).map_err(|wrong| wrong.to_string())?;
+    if policy.dead_server_after < DEAD_AFTER_MIN {
+        return Err(
+            "DeadServerThreshold has to be at least 2s, because servers are without a leader during an election"
+                .to_owned(),
+        );
+    }
+    Ok(policy)
+}
+
+/// Reads a duration, and truncates it to whole milliseconds.
+fn millis(value: Value<'_>, place: Place) -> Result<Duration, Wrong> {
+    let nanos = match value.kind() {
+        Kind::String => parse_duration(&value.string().unwrap_or_default()),
+        Kind::Number | Kind::Null | Kind::Object | Kind::Array | Kind::Bool => Some(Nanos::read(value, place)?.0),
+    };
+    let nanos = nanos.and_then(|nanos| u64::try_from(nanos).ok());
+    let wrong = || Wrong::invalid(value, format!("{} is not a duration; write it as \"200ms\" or \"10s\"", place.name));
+    Ok(Duration::from_millis(nanos.ok_or_else(wrong)? / 1_000_000))
+}
+
+/// Returns the last report of the leader's autopilot. Without a leader, fails like every other read that needs one.
+async fn report(context: &Context) -> Result<(Status, Option<Report>), ApiError> {
+    let consensus = &context.cluster.consensus;
+    consensus.permit(Consistency::Leader).await?;
+    let mut report = consensus.membership().report().await;
+    // A new leader has its first report within a second.
+    for _ in 0..LOOKS {
+        if report.is_some() {
+            break;
+        }
+        tokio::time::sleep(LOOK).await;
+        report = consensus.membership().report().await;
+    }
+    let decode = |bytes: Bytes| Report::decode(&bytes).map_err(|e| ApiError::Unexpected { what: e.to_string() });
+    Ok((consensus.status(), report.map(decode).transpose()?))
+}
+
+async fn health(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let (status, report) = report(context).await?;
+    let health = match report {
+        None => AutopilotHealth { healthy: false, failure_tolerance: 0, servers: None },
+        Some(report) => AutopilotHealth {
+            healthy: report.is_healthy(),
+            failure_tolerance: report.failure_tolerance(),
+            servers: Some(report.servers.iter().map(|server| server_health(&status, server)).collect()),
+        },
+    };
+    let mut response = request.serialized(&health);
+    if !health.healthy {
+        *response.status_mut() = status::UNHEALTHY;
+        // As in Consul, which writes the status before it sets the content type.
+        response.headers_mut().insert(CONTENT_TYPE, value::TEXT);
+    }
+    Ok(response)
+}
+
+fn rpc_address(server: &ServerReport) -> String {
+    let info = NodeInfo { name: server.name.clone(), rpc: server.rpc.clone(), http: server.http.clone() };
+    info.address().to_owned()
+}
+
+fn condition(server: &ServerReport) -> String {
+    if server.alive { "alive" } else { "failed" }.to_owned()
+}
+
+fn last_contact(server: &ServerReport) -> String {
+    duration::text(Duration::from_micros(server.last_contact_us))
+}
+
+fn server_health(status: &Status, server: &ServerReport) -> ServerHealth {
+    ServerHealth {
+        id: uuid(status, server.id),
+        name: server.name.clone(),
+        address: rpc_address(server),
+        serf_status: condition(server),
+        version: CONSUL_VERSION.to_owned(),
+        leader: server.leader,
+        last_contact: last_contact(server),
+        last_term: server.last_term,
+        last_index: server.last_index,
+        healthy: server.healthy,
+        voter: server.voter,
+        stable_since: rfc3339(server.stable_since_ms),
+    }
+}
+
+async fn state(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let (status, report) = report(context).await?;
+    let report = report.ok_or_else(|| ApiError::refused("the leader is new and has not checked its servers yet"))?;
+    let ids = |chosen: fn(&ServerReport) -> bool| {
+        report.servers.iter().filter(move |server| chosen(server)).map(|server| uuid(&status, server.id))
+    };
+    let servers = report.servers.iter().map(|server| (uuid(&status, server.id), server_state(&status, server)));
+    Ok(request.serialized(&AutopilotState {
+        healthy: report.is_healthy(),
+        failure_tolerance: report.failure_tolerance(),
+        optimistic_failure_tolerance: report.failure_tolerance(),
+        servers: servers.collect(),
+        leader: ids(|server| server.leader).next().unwrap_or_default(),
+        voters: ids(|server| server.voter).collect(),
+        notes: report.notes.clone(),
+    }))
+}
+
+fn server_state(status: &Status, server: &ServerReport) -> ServerState {
+    let role = match (server.leader, server.voter) {
+        (true, _) => "leader",
+        (false, true) => "voter",
+        (false, false) => "non-voter",
+    };
+    ServerState {
+        id: uuid(status, server.id),
+        name: server.name.clone(),
+        address: rpc_address(server),
+        node_status: condition(server),
+        version: CONSUL_VERSION.to_owned(),
+        last_contact: last_contact(server),
+        last_term: server.last_term,
+        last_index: server.last_index,
+        healthy: server.healthy,
+        stable_since: rfc3339(server.stable_since_ms),
+        read_replica: server.stays_learner,
+        status: role.to_owned(),
+        meta: BTreeMap::new(),
+        node_type: if server.stays_learner { "read-replica" } else { "voter" }.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_fields_have_defaults_and_names_have_any_case() {
+        assert_eq!(parse(b"{}"), Ok(AutopilotConfig::default()));
+        let text = br#"{"cleanupdeadservers":false,"LASTCONTACTTHRESHOLD":"500ms","MaxTrailingLogs":100,
+            "ServerStabilizationTime":5000000000,"MinQuorum":3,"DeadServerThreshold":"1m","CreateIndex":7,"ModifyIndex":9,
+            "RedundancyZoneTag":"z","DisableUpgradeMigration":true,"UpgradeVersionTag":"v"}"#;
+        let policy = AutopilotConfig {
+            cleanup_dead_servers: false,
+            last_contact_threshold: Duration::from_millis(500),
+            max_trailing_logs: 100,
+            min_quorum: 3,
+            server_stabilization: Duration::from_secs(5),
+            dead_server_after: Duration::from_secs(60),
+            redundancy_zone_tag: "z".to_owned(),
+            disable_upgrade_migration: true,
+            upgrade_version_tag: "v".to_owned(),
+        };
+        assert_eq!(parse(text).as_ref(), Ok(&policy));
+        let shown = shown(&StoredAutopilotConfig { config: policy.clone(), create_index: 7, modify_index: 9 });
+        assert_eq!(parse(&serde_json::to_vec(&shown).unwrap()), Ok(policy), "a client may send back what it got");
+    }
+
+    #[test]
+    fn a_bad_configuration_is_refused_with_a_reason() {
+        let table = [
+            ("{", "unexpected EOF"),
+            ("{\"Bogus\":1}", "json: unknown field \"Bogus\""),
+            (
+                "{\"MinQuorum\":\"x\"}",
+                "json: cannot unmarshal string into Go struct field AutopilotConfiguration.MinQuorum of type uint64",
+            ),
+            ("{\"CleanupDeadServers\":1}", "json: cannot unmarshal number into Go struct field"),
+            ("{\"LastContactThreshold\":\"soon\"}", "is not a duration"),
+            ("{\"LastContactThreshold\":\"-1s\"}", "is not a duration"),
+            ("{\"LastContactThreshold\":[]}", "json: cannot unmarshal array into Go struct field"),
+            ("{\"DeadServerThreshold\":\"1s\"}", "at least 2s"),
+        ];
+        for (text, why) in table {
+            let error = parse(text.as_bytes()).unwrap_err();
+            assert!(error.contains(why), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn the_defaults_are_consuls_and_nothing_of_ours_is_shown_with_them() {
+        let shown = shown(&StoredAutopilotConfig::default());
+        assert_eq!(shown, AutopilotConfiguration::default());
+        assert!(!serde_json::to_string(&shown).unwrap().contains("DeadServerThreshold"));
+    }
+}

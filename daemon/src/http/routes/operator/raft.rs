@@ -1,0 +1,127 @@
+//! `/v1/operator/raft/*`: the Raft members, in Consul's format. Errors are text, and nearly all have the status 500.
+
+use crate::http::audited;
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::protocol::headers;
+use crate::http::protocol::query::quoted;
+use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, Route, RouteBuilder};
+use crate::http::routes::cluster::membership;
+use crate::leader::Report;
+use crate::raft::{self, MembershipOp, MembershipRequest, node_uuid};
+use konsul_api::operator::{RaftConfiguration, RaftServer, TransferLeader};
+use konsul_state::Resource;
+use std::collections::BTreeMap;
+
+pub(crate) const ROUTES: &[Route] = &[
+    RouteBuilder::get("/v1/operator/raft/configuration", "List the members, in Consul's format")
+        .acl(Acl::Read(Resource::Operator))
+        .reads(Reads::Consistency)
+        .params(&[DC, PRETTY])
+        .handler(Handler::Member(|context, request, _| Box::pin(configuration(context, request)))),
+    RouteBuilder::new(Method::Delete, "/v1/operator/raft/peer", "Remove a member permanently")
+        .acl(Acl::Write(Resource::Operator))
+        .params(&[PEER_ID, PEER_ADDRESS, DC])
+        .handler(Handler::Member(|context, request, _| Box::pin(remove_peer(context, request)))),
+    RouteBuilder::new(
+        Method::Post,
+        "/v1/operator/raft/transfer-leader",
+        "Transfer leadership to a named node, or to the best one",
+    )
+    .acl(Acl::Write(Resource::Operator))
+    .params(&[PEER_ID, DC, PRETTY])
+    .handler(Handler::Member(|context, request, _| Box::pin(transfer_leader(context, request)))),
+];
+
+const PEER_ID: Param = Param::new("id", "UUID of the member, or its node id.");
+const PEER_ADDRESS: Param = Param::new("address", "`IP:port` of the member's peer port.");
+
+/// The version of Consul's Raft protocol that clients expect.
+const PROTOCOL: &str = "3";
+
+async fn configuration(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    context.permit(request.options).await?;
+    let status = context.cluster.consensus.status();
+    let last_indexes = last_indexes(context, &status).await;
+    let servers = status.members.iter().map(|member| RaftServer {
+        id: uuid(&status, member.peer.id),
+        node: member.peer.info.name.clone(),
+        address: member.peer.info.address().to_owned(),
+        leader: member.is_leader,
+        protocol_version: PROTOCOL.to_owned(),
+        voter: member.voter,
+        last_index: last_indexes.get(&member.peer.id).copied().unwrap_or(0),
+    });
+    Ok(request.serialized(&RaftConfiguration { servers: servers.collect(), index: status.membership_index }))
+}
+
+/// Returns the last log index of each member. Only the leader knows them all; without a leader, a node knows only its own.
+async fn last_indexes(context: &Context, status: &raft::Status) -> BTreeMap<u64, u64> {
+    let last = status.last_log_index;
+    let known = status.members.iter().filter_map(|member| Some((member.peer.id, last.saturating_sub(member.lag?))));
+    let mut indexes: BTreeMap<u64, u64> = known.collect();
+    if !status.contact.is_leader {
+        let report =
+            context.cluster.consensus.membership().report().await.and_then(|report| Report::decode(&report).ok());
+        indexes.extend(report.iter().flat_map(|report| &report.servers).map(|server| (server.id, server.last_index)));
+        // The leader's report may be slightly outdated.
+        let own = indexes.entry(status.node.id).or_default();
+        *own = last.max(*own);
+    }
+    indexes
+}
+
+/// Returns a UUID for a node id, because Consul's clients expect one.
+pub(crate) fn uuid(status: &raft::Status, node_id: u64) -> String {
+    node_uuid(status.cluster_id.unwrap_or_default(), node_id)
+}
+
+/// `DELETE …/peer`: removes a member by id or address. Unlike Consul, refuses a removal that would stop the cluster.
+async fn remove_peer(context: &Context, api_request: &ApiRequest<'_>) -> ApiResult {
+    let (what, wanted) = match (api_request.query.given("id"), api_request.query.given("address")) {
+        (Some(id), None) => ("id", id),
+        (None, Some(address)) => ("address", address),
+        (None, None) => {
+            return Err(ApiError::bad_request(
+                "Bad request: Must specify either ?id with the server's ID or ?address with IP:port of peer to remove",
+            ));
+        }
+        (Some(_), Some(_)) => {
+            return Err(ApiError::bad_request("Bad request: Must specify only one of ?id or ?address"));
+        }
+    };
+    let status = context.cluster.consensus.status();
+    let found = status.members.iter().find(|member| match what {
+        "id" => named(&status, member, wanted),
+        _ => member.peer.info.address().as_bytes() == wanted,
+    });
+    let Some(member) = found else {
+        return Err(ApiError::refused(format!("{what} {} was not found in the Raft configuration", quoted(wanted))));
+    };
+    let node = member.peer.id.to_string();
+    let request = MembershipRequest { op: MembershipOp::Remove, node, force: false };
+    let done = membership::bring_about(context, api_request, request).await;
+    done.map_err(|error| ApiError::refused(error.to_string()))?;
+    Ok(headers::nothing())
+}
+
+/// Returns whether `wanted` is the UUID of this member, or its node id, which only Konsul accepts.
+fn named(status: &raft::Status, member: &raft::MemberStatus, wanted: &[u8]) -> bool {
+    uuid(status, member.peer.id).as_bytes() == wanted || member.peer.id.to_string().as_bytes() == wanted
+}
+
+/// `POST …/transfer-leader[?id]`.
+async fn transfer_leader(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let to = match request.query.given("id") {
+        None => None,
+        Some(id) => {
+            let status = context.cluster.consensus.status();
+            let found = status.members.iter().find(|member| named(&status, member, id));
+            let missing = || ApiError::refused(format!("id {} was not found in the Raft configuration", quoted(id)));
+            Some(found.ok_or_else(missing)?.peer.id.to_string())
+        }
+    };
+    let moved = audited::transfer(context, request, to.as_deref()).await;
+    moved.map_err(|error| ApiError::refused(error.to_string()))?;
+    Ok(request.serialized(&TransferLeader { success: true }))
+}

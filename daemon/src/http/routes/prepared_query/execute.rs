@@ -1,0 +1,139 @@
+//! Executes prepared queries.
+
+use super::shown;
+use crate::acl::{Caller, Guard};
+use crate::http::context::ApiRequest;
+use crate::http::limits::LiveLimits;
+use crate::http::protocol::error::ApiError;
+use crate::http::protocol::json;
+use crate::http::protocol::query::quoted;
+use crate::http::read::query::{Answer, Large, Query, ReadResult};
+use crate::http::routes::catalog::checks::{each_checked, write_checked};
+use crate::http::routes::catalog::choice::vantage;
+use crate::http::routes::catalog::lookup::{Lookup, LookupQuery, ResponseWriter, Stop};
+use crate::prepared_query::near::{Near, Vantage};
+use crate::prepared_query::{finds, holder, resolved};
+use crate::watch::Topic;
+use konsul_api::prepared_query::PreparedQuery;
+use konsul_state::{Index, Level, Resource, StateError, View, Watched};
+use std::ops::ControlFlow;
+
+/// Executes a query, and returns the instances that it finds now.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) struct Execution {
+    name: String,
+    /// The most instances to return; 0 means all.
+    limit: usize,
+    /// The host whose nearest instances come first. If it is empty, the query's own setting applies.
+    near: String,
+    from: Vantage,
+    datacenter: Box<str>,
+    pretty: bool,
+}
+
+impl Execution {
+    pub(super) fn of(request: &ApiRequest<'_>, name: &[u8]) -> Result<Execution, ApiError> {
+        let limit = match request.query.given("limit") {
+            None => 0,
+            Some(text) => std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or_else(|| {
+                ApiError::refused(format!("Bad limit: strconv.Atoi: parsing {}: invalid syntax", quoted(text)))
+            })?,
+        };
+        let (name, near) = (String::from_utf8_lossy(name).into_owned(), request.query.text("near"));
+        let from = vantage(request);
+        Ok(Execution { name, limit, near, from, datacenter: request.datacenter.into(), pretty: request.pretty() })
+    }
+
+    fn found(&self, view: &View) -> Result<LookupQuery<Found>, ApiError> {
+        let query = resolved(&self.name, view)?;
+        let near = if self.near.is_empty() { &query.service.near } else { &self.near };
+        let near = Near::of(near, &self.from);
+        let lookup = Found { query, near, limit: self.limit, datacenter: self.datacenter.clone() };
+        Ok(LookupQuery { lookup, pretty: self.pretty })
+    }
+}
+
+impl Query for Execution {
+    fn topics(&self) -> Vec<Topic> {
+        let tables = [Watched::PreparedQueries, Watched::Nodes, Watched::Services, Watched::Checks];
+        tables.map(|table| Topic::prefix(table, b"")).into()
+    }
+
+    fn asker(&self, client: Caller, view: &View) -> Caller {
+        // If the query cannot be resolved, the client gets an error regardless of its rights.
+        resolved(&self.name, view).ok().and_then(|query| holder(&query)).unwrap_or(client)
+    }
+
+    fn look(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
+        self.found(view)?.look(view, guard, seen, limits)
+    }
+
+    fn large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<Large, ApiError> {
+        self.found(view)?.large(view, guard, limits)
+    }
+}
+
+/// The query as stored now.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct Found {
+    query: PreparedQuery,
+    near: Near,
+    limit: usize,
+    datacenter: Box<str>,
+}
+
+impl Lookup for Found {
+    fn topics(&self) -> Vec<Topic> {
+        Vec::new()
+    }
+
+    fn index(&self, view: &View) -> Result<Index, StateError> {
+        Ok(view.service_index(&self.query.service.service)?.max(view.prepared_query_index()?))
+    }
+
+    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), Stop> {
+        let service = &self.query.service;
+        page.text("{\"Service\":");
+        page.write(|out| json::string(out, service.service.as_bytes()))?;
+        page.text(",\"Nodes\":[");
+        let mut left = if self.limit == 0 { usize::MAX } else { self.limit };
+        each_checked(view, (&service.service, Some(&self.near)), page.rows_max(), |instance, checks| {
+            if finds(service, instance, checks) && guard.shows_instance(instance) {
+                page.element(None, None, |out| write_checked(out, instance, checks, &self.datacenter))?;
+                left -= 1;
+            }
+            Ok(if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        })?;
+        page.text("],\"DNS\":{\"TTL\":");
+        page.write(|out| json::string(out, self.query.dns.ttl.as_bytes()))?;
+        page.text("},\"Datacenter\":");
+        page.write(|out| json::string(out, self.datacenter.as_bytes()))?;
+        page.text(
+            ",\"Failovers\":0,\"Index\":0,\"LastContact\":0,\"KnownLeader\":true,\"ConsistencyLevel\":\"leader\"}",
+        );
+        Ok(())
+    }
+}
+
+/// Shows the query as it is executed for a name.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(super) struct Explanation {
+    pub(super) name: String,
+    pub(super) pretty: bool,
+}
+
+impl Query for Explanation {
+    fn topics(&self) -> Vec<Topic> {
+        vec![Topic::prefix(Watched::PreparedQueries, b"")]
+    }
+
+    fn look(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
+        let query = resolved(&self.name, view)?;
+        guard.require(Resource::Query, query.name.as_bytes(), Level::Read)?;
+        let answer = serde_json::json!({
+            "Query": shown(query), "Index": 0, "LastContact": 0, "KnownLeader": true, "ConsistencyLevel": "leader",
+        });
+        let encode = || Answer::serialized(&answer, self.pretty, limits);
+        ReadResult::of(view.prepared_query_index()?, seen, encode).map(Some)
+    }
+}

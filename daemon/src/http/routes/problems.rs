@@ -1,0 +1,91 @@
+//! `/v1/cluster/problems`: everything that fails now, in one response. The rules are in [`crate::problems`].
+
+use crate::acl::Guard;
+use crate::backup::Reported;
+use crate::http::context::{ApiRequest, Context};
+use crate::http::limits::LiveLimits;
+use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::protocol::headers;
+use crate::http::read::blocking::with_jitter;
+use crate::http::read::query::{self, Query, Question, ReadResult};
+use crate::http::route::{Acl, Handler, Method, Param, Reads, Route, RouteBuilder};
+use crate::http::routes::catalog::query::{newest_index, of_everything};
+use crate::http::routes::cluster::describe;
+use crate::http::routes::kv::changes;
+use crate::http::validity::Validity;
+use crate::problems::{Certificates, Facts, PROBLEMS_MAX, answer};
+use crate::watch::Topic;
+use konsul_api::problems::Problems;
+use konsul_state::{Index, StateError, View};
+use std::sync::Arc;
+
+pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster(
+    Method::Get,
+    "/v1/cluster/problems",
+    "List everything that fails now, and describe the condition of the cluster",
+)
+.acl(Acl::CatalogRead)
+.reads(Reads::Blocking)
+.params(&[ALL])
+.handler(Handler::Member(|context, request, _| Box::pin(problems(context, request))))];
+
+const ALL: Param = Param::new("all", "List every problem, and not only the first hundred.");
+
+struct Found {
+    index: Index,
+    problems: Problems,
+    is_shortened: bool,
+    validity: Validity,
+}
+
+async fn problems(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let permit = context.permit(request.options).await?;
+    let (asker, access) = (request.asker, context.cluster.access.clone());
+    if let Some(seen) = request.options.seen {
+        let question = Question { query: Arc::new(CatalogChange), asker, access: access.clone() };
+        let wait = with_jitter(request.options.wait);
+        Box::pin(context.blocking.answer(question, &permit, seen, wait)).await?;
+    }
+    let facts = Facts {
+        status: Box::pin(describe(context)).await,
+        certificates: Certificates::of(&context.cluster.certificates),
+        datacenter: request.datacenter.to_owned(),
+        now_ms: context.host.clock.wall().as_millis(),
+        problems_max: if request.query.has("all") { usize::MAX } else { PROBLEMS_MAX },
+    };
+    let consensus = context.cluster.consensus.clone();
+    let workers = &context.reader.large.workers;
+    let read = move || {
+        let view = consensus.view(&permit)?;
+        let guard = access.guard(asker, &view)?;
+        Ok::<_, ApiError>(find(&view, &guard, &facts)?)
+    };
+    let found = workers.run(&mut workers.turn(), read).await.ok_or_else(ApiError::stopping)??;
+    let mut response = request.serialized(&found.problems);
+    headers::read_meta(response.headers_mut(), found.index, context.contact());
+    if request.client.agent().is_some() {
+        found.validity.put(response.headers_mut());
+    }
+    Ok(if found.is_shortened { headers::shortened(response) } else { response })
+}
+
+fn find(view: &View, guard: &Guard, facts: &Facts) -> Result<Found, StateError> {
+    let mut problems = answer(view, guard, facts, &Reported::of(view)?)?;
+    problems.changes = changes::newest(view, guard)?;
+    let validity = Validity { state: view.applied()?, left: guard.valid_for(facts.now_ms) };
+    Ok(Found { index: newest_index(view)?, problems, is_shortened: guard.has_hidden(), validity })
+}
+
+/// Waits for a change of the catalog, which also contains the health of the members.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct CatalogChange;
+
+impl Query for CatalogChange {
+    fn topics(&self) -> Vec<Topic> {
+        of_everything()
+    }
+
+    fn look(&self, view: &View, _: &Guard, seen: u64, _: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
+        ReadResult::of(newest_index(view)?, seen, || Ok(query::Answer::Absent)).map(Some)
+    }
+}

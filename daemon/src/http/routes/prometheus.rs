@@ -1,0 +1,183 @@
+//! `GET /v1/prometheus/targets`: the services in the format of Prometheus' HTTP service discovery. The labels are those of its Consul
+//! discovery, so existing relabelling rules work unchanged.
+
+use crate::acl::{Guard, Sight};
+use crate::http::context::ApiRequest;
+use crate::http::protocol::error::ApiError;
+use crate::http::protocol::json::string;
+use crate::http::read::Query;
+use crate::http::route::{Acl, DC, Handler, PRETTY, Param, Reads, Route, RouteBuilder};
+use crate::http::routes::catalog::checks::{aggregated, each_checked};
+use crate::http::routes::catalog::choice::{Choice, NODE_META, TAG};
+use crate::http::routes::catalog::lookup::{Lookup, LookupQuery, ResponseWriter, Stop};
+use crate::http::routes::catalog::query::{newest_index, of_service};
+use crate::http::routes::health::{PASSING, is_passing};
+use crate::watch::Topic;
+use konsul_state::{Check, CheckStatus, Index, Instance, Level, Resource, Row, StateError, View, Watched};
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+pub(crate) const ROUTES: &[Route] = &[RouteBuilder::get(
+    "/v1/prometheus/targets",
+    "List the instances of services for Prometheus' HTTP service discovery (http_sd_configs)",
+)
+.acl(Acl::CatalogRead)
+.reads(Reads::Blocking)
+.params(&[SERVICE, TAG, NODE_META, PASSING, DC, PRETTY])
+.handler(Handler::Query(targets))];
+
+const SERVICE: Param = Param::new("service", "Only this service; may be repeated. Default: all.");
+
+fn targets(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    let lookup = Targets {
+        services: request.query.texts("service").filter(|name| !name.is_empty()).collect(),
+        choice: Choice::of(request),
+        passing: is_passing(request)?,
+        datacenter: request.datacenter.into(),
+    };
+    Ok(Arc::new(LookupQuery { lookup, pretty: request.pretty() }))
+}
+
+/// Returns the instances of these services, or of all services.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct Targets {
+    services: BTreeSet<String>,
+    choice: Choice,
+    passing: bool,
+    datacenter: Box<str>,
+}
+
+impl Lookup for Targets {
+    fn topics(&self) -> Vec<Topic> {
+        if self.services.is_empty() {
+            return [Watched::Services, Watched::Checks].map(|table| Topic::prefix(table, b"")).into();
+        }
+        self.services.iter().flat_map(|name| of_service(name)).collect()
+    }
+
+    fn index(&self, view: &View) -> Result<Index, StateError> {
+        if self.services.is_empty() {
+            return newest_index(view);
+        }
+        let mut index = Index::new(1);
+        for name in &self.services {
+            index = index.max(view.service_index(name)?);
+        }
+        Ok(index)
+    }
+
+    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), Stop> {
+        // Prometheus forgets all targets when it gets an empty list, and keeps them after an error.
+        if guard.sight(Resource::Service) == Sight::Nothing {
+            guard.require(Resource::Service, b"", Level::Read).map_err(Stop::Denied)?;
+        }
+        page.text("[");
+        if self.services.is_empty() {
+            page.expect(view.service_count()?)?;
+            let mut names = BTreeSet::new();
+            view.each_service(|_, row| {
+                names.insert(row.value.name.to_ascii_lowercase());
+                Ok::<(), StateError>(())
+            })?;
+            names.iter().try_for_each(|name| self.service(name, view, guard, page))?;
+        }
+        self.services.iter().try_for_each(|name| self.service(name, view, guard, page))?;
+        page.text("]");
+        Ok(())
+    }
+}
+
+impl Targets {
+    fn service(&self, name: &str, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), Stop> {
+        each_checked(view, (name, None), page.rows_max(), |instance, checks| {
+            let is_passing = || checks.iter().all(|check| check.value.status == CheckStatus::Passing);
+            if self.choice.has(instance) && guard.shows_instance(instance) && (!self.passing || is_passing()) {
+                page.element(None, None, |out| write_target(out, instance, checks, &self.datacenter))?;
+            }
+            Ok(ControlFlow::Continue(()))
+        })
+    }
+}
+
+/// Writes one target with its labels.
+fn write_target(out: &mut Vec<u8>, instance: &Instance<'_>, checks: &[Row<Check<'_>>], datacenter: &str) {
+    let (node, service) = (&instance.node.value, &instance.service.value);
+    let address = if service.address.is_empty() { node.address } else { service.address };
+    let target = if address.contains(':') {
+        format!("[{address}]:{}", service.port)
+    } else {
+        format!("{address}:{}", service.port)
+    };
+    out.extend_from_slice(b"{\"targets\":[");
+    string(out, target.as_bytes());
+    out.extend_from_slice(b"],\"labels\":{");
+    let tags: String = service.tags.iter().flatten().fold(",".to_owned(), |tags, tag| tags + tag + ",");
+    let port = service.port.to_string();
+    let labels = [
+        ("address", node.address),
+        ("dc", datacenter),
+        ("health", aggregated(checks.iter().map(|row| &row.value))),
+        ("node", node.name),
+        ("service", service.name),
+        ("service_address", service.address),
+        ("service_id", service.id),
+        ("service_port", &port),
+        ("tags", &tags),
+    ];
+    for (n, (name, value)) in labels.into_iter().enumerate() {
+        if n > 0 {
+            out.push(b',');
+        }
+        label(out, "", name, value);
+    }
+    for (kind, pairs) in
+        [("metadata_", &node.meta), ("service_metadata_", &service.meta), ("tagged_address_", &node.tagged_addresses)]
+    {
+        for (name, value) in pairs.iter().flatten() {
+            out.push(b',');
+            label(out, kind, name, value);
+        }
+    }
+    out.extend_from_slice(b"}}");
+}
+
+/// Writes a label. Characters that are not allowed in the name of a label become `_`.
+fn label(out: &mut Vec<u8>, kind: &str, name: &str, value: &str) {
+    let name: String = name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
+    string(out, format!("__meta_consul_{kind}{name}").as_bytes());
+    out.push(b':');
+    string(out, value.as_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use konsul_state::{Node, Service};
+
+    #[test]
+    fn labels_are_those_of_prometheus_consul_discovery() {
+        fn row<T>(value: T) -> Row<T> {
+            Row { value, create_index: Index::new(1), modify_index: Index::new(1) }
+        }
+        let node = Node { name: "n1", address: "10.0.0.1", meta: Some(vec![("rack-a", "7")]), ..Node::default() };
+        let service = Service { id: "web1", name: "web", port: 80, tags: Some(vec!["v1", "x"]), ..Service::default() };
+        let check = Check { status: CheckStatus::Warning, ..Check::default() };
+        let mut out = Vec::new();
+        write_target(&mut out, &Instance { node: row(node), service: row(service) }, &[row(check)], "dc1");
+        let found: serde_json::Value = serde_json::from_slice(&out).unwrap();
+        let expected = serde_json::json!({ "targets": ["10.0.0.1:80"], "labels": {
+            "__meta_consul_address": "10.0.0.1",
+            "__meta_consul_dc": "dc1",
+            "__meta_consul_health": "warning",
+            "__meta_consul_metadata_rack_a": "7",
+            "__meta_consul_node": "n1",
+            "__meta_consul_service": "web",
+            "__meta_consul_service_address": "",
+            "__meta_consul_service_id": "web1",
+            "__meta_consul_service_port": "80",
+            "__meta_consul_tags": ",v1,x,",
+        } });
+        assert_eq!(found, expected);
+    }
+}

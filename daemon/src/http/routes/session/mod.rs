@@ -1,0 +1,124 @@
+//! `/v1/session/*`: sessions, which hold locks on keys.
+
+mod create;
+pub(crate) mod id;
+mod query;
+
+use crate::acl::Guard;
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::protocol::upload::{self, Limit, Upload};
+use crate::http::read::Query;
+use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder};
+use crate::http::routes::catalog::lookup::LookupQuery;
+use crate::http::routes::catalog::own_node;
+use crate::raft::Consistency;
+use create::NewSession;
+use konsul_api::session::SessionCreated;
+use konsul_state::{Level, Resource, SessionWrite, View};
+use query::Which;
+use std::sync::Arc;
+use uuid::Uuid;
+
+pub(crate) const ROUTES: &[Route] = &[
+    RouteBuilder::write(Method::Put, "/v1/session/renew/{session}", "Renew a session")
+        .acl(Acl::Write(Resource::Session))
+        .reads(Reads::Checked)
+        .params(&[SESSION, DC, PRETTY])
+        .handler(Handler::Member(|context, request, _| Box::pin(renew(context, request)))),
+    RouteBuilder::write(Method::Put, "/v1/session/create", "Create a session")
+        .acl(Acl::Write(Resource::Session))
+        .params(&[DC, PRETTY])
+        .body(RequestBody::optional_json::<NewSession>())
+        .handler(Handler::Member(|context, request, body| Box::pin(create(context, request, body)))),
+    RouteBuilder::write(
+        Method::Put,
+        "/v1/session/destroy/{session}",
+        "End a session, and release or delete the keys that it holds",
+    )
+    .acl(Acl::Write(Resource::Session))
+    .params(&[SESSION, DC, PRETTY])
+    .handler(Handler::Member(|context, request, _| Box::pin(destroy(context, request)))),
+    read("/v1/session/info/{session}", "A session").params(&[SESSION, DC, PRETTY]).handler(Handler::Query(info)),
+    read("/v1/session/node/{node}", "List the sessions of a host")
+        .params(&[NODE, DC, PRETTY])
+        .handler(Handler::Query(of_node)),
+    read("/v1/session/list", "List all sessions")
+        .params(&[DC, PRETTY])
+        .handler(Handler::Query(|request| Ok(query(request, Which::All)))),
+];
+
+const SESSION: Param = Param::new("session", "The UUID of the session.");
+const NODE: Param = Param::new("node", "Name of the host.");
+
+/// A session consists of a few names; the state accepts no more than this.
+const BODY_LIMIT: Limit = Limit { bytes_max: 64 << 10, advice: "A session consists of a name and a few checks." };
+
+const fn read(template: &'static str, summary: &'static str) -> RouteBuilder {
+    RouteBuilder::get(template, summary).acl(Acl::Read(Resource::Session)).reads(Reads::Blocking)
+}
+
+fn info(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    let which = id::parse(request.in_path("Missing session")?);
+    Ok(query(request, which.map_or_else(|why| Which::None(why.into()), Which::One)))
+}
+
+fn of_node(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
+    let node = String::from_utf8_lossy(request.in_path("Missing node name")?);
+    Ok(query(request, Which::OfNode(node.into())))
+}
+
+fn query(request: &ApiRequest<'_>, lookup: Which) -> Arc<dyn Query> {
+    Arc::new(LookupQuery { lookup, pretty: request.pretty() })
+}
+
+/// Checks the right to change sessions of this host.
+fn may_write(guard: &Guard, node: &str) -> Result<(), ApiError> {
+    Ok(guard.require(Resource::Session, node.as_bytes(), Level::Write)?)
+}
+
+async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let body = upload::read(body, BODY_LIMIT).await?;
+    let wanted = NewSession::parse(&body, request.node_name)?;
+    let id = Uuid::new_v4();
+    let session = wanted.checked(id.into_bytes()).map_err(ApiError::refused)?;
+    if wanted.node().eq_ignore_ascii_case(request.node_name) {
+        own_node::wait(context, request.node_name).await?;
+    }
+    let may_create = |guard: &Guard, _: &View| may_write(guard, wanted.node());
+    context.changes(request).propose(&SessionWrite::Create(session), may_create).await?;
+    Ok(request.serialized(&SessionCreated { id: id.to_string() }))
+}
+
+/// Destroys a session. Also returns true if it does not exist, as Consul does.
+async fn destroy(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let id = id::parse(request.in_path("Missing session")?).map_err(ApiError::refused)?;
+    let may_end = |guard: &Guard, view: &View| match view.session(id)? {
+        Some(session) => may_write(guard, session.value.node),
+        None => Ok(()),
+    };
+    if context.is_there(request, |view| Ok(view.session(id)?.is_some())).await? {
+        context.changes(request).propose(&SessionWrite::End { id, is_expired: false }, may_end).await?;
+    }
+    Ok(request.json(b"true".to_vec()))
+}
+
+async fn renew(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let given = request.in_path("Missing session")?;
+    let id = id::parse(given).map_err(ApiError::refused)?;
+    let consensus = &context.cluster.consensus;
+    let session = {
+        let view = context.view(Consistency::Leader).await?;
+        let session = view.session(id)?;
+        if let Some(row) = &session {
+            may_write(&context.cluster.access.guard(request.asker, &view)?, row.value.node)?;
+        }
+        session.map(|row| (query::shown(&row), row.value.ttl_ms))
+    };
+    let renewed = match session {
+        Some((session, ttl_ms)) if ttl_ms == 0 || consensus.sessions().renew(id).await? => Some(session),
+        Some(_) | None => None,
+    };
+    let absent = || ApiError::absent(format!("Session id '{}' not found", String::from_utf8_lossy(given)));
+    Ok(request.serialized(&[renewed.ok_or_else(absent)?]))
+}

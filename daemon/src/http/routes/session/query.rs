@@ -1,0 +1,75 @@
+//! Reads of sessions: one session, those of a host, or all.
+
+use super::id;
+use crate::acl::Guard;
+use crate::http::routes::catalog::lookup::{Lookup, ResponseWriter, Stop};
+use crate::watch::Topic;
+use konsul_api::session::{ServiceCheck, Session};
+use konsul_state::{Index, Row, StateError, View, Watched};
+
+/// A read of sessions.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(super) enum Which {
+    One([u8; 16]),
+    OfNode(Box<str>),
+    All,
+    /// The id in the request is invalid. Contains Consul's error text.
+    None(Box<str>),
+}
+
+impl Lookup for Which {
+    fn topics(&self) -> Vec<Topic> {
+        match self {
+            Which::One(id) => vec![Topic::key(Watched::Sessions, id)],
+            Which::OfNode(_) | Which::All => vec![Topic::prefix(Watched::Sessions, b"")],
+            Which::None(_) => Vec::new(),
+        }
+    }
+
+    /// A session never changes, so a client that waits for one is only woken when it ends.
+    fn index(&self, view: &View) -> Result<Index, StateError> {
+        if let Which::One(id) = self
+            && let Some(session) = view.session(*id)?
+        {
+            return Ok(session.modify_index);
+        }
+        view.session_index()
+    }
+
+    fn write(&self, view: &View, guard: &Guard, page: &mut ResponseWriter) -> Result<(), Stop> {
+        let sessions = match self {
+            Which::One(id) => view.session(*id)?.into_iter().collect(),
+            Which::None(why) => return Err(Stop::Refused(why.clone())),
+            Which::OfNode(_) | Which::All => {
+                page.expect(view.session_count()?)?;
+                if let Which::OfNode(node) = self { view.sessions_of_node(node)? } else { view.sessions()? }
+            }
+        };
+        page.text("[");
+        let mut shown_ones = sessions.iter().filter(|row| guard.shows_session_on(row.value.node));
+        shown_ones.try_for_each(|row| page.serialized(&shown(row)))?;
+        page.text("]");
+        Ok(())
+    }
+}
+
+/// Converts a session to the form in which clients read it.
+pub(super) fn shown(row: &Row<konsul_state::Session<'_>>) -> Session {
+    let session = &row.value;
+    let owned = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
+    let of_service =
+        |(id, namespace): &(&str, &str)| ServiceCheck { id: (*id).to_owned(), namespace: (*namespace).to_owned() };
+    Session {
+        id: id::text(session.id),
+        name: session.name.to_owned(),
+        node: session.node.to_owned(),
+        lock_delay: session.lock_delay_ns,
+        behavior: session.behavior.word().to_owned(),
+        ttl: session.ttl.to_owned(),
+        node_checks: owned(&session.node_checks),
+        service_checks: session.service_checks.as_ref().map(|checks| checks.iter().map(of_service).collect()),
+        checks: owned(&session.checks),
+        create_index: row.create_index.get(),
+        modify_index: row.modify_index.get(),
+    }
+}

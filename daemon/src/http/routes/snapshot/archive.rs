@@ -1,0 +1,355 @@
+//! `/v1/cluster/archive` and `/v1/cluster/backup`: saves all data as one file with checksums, and restores it. Errors are JSON with
+//! accurate status codes.
+//!
+//! Saving writes one moment of the state into an unnamed file and sends it from there, so that a slow client does not hold a view of the
+//! state. Restoring verifies the whole archive before the first change. Then the keys go through the log and replace the
+//! old ones at once, so no reader ever sees a partial restore.
+
+use crate::acl::shown_mode;
+use crate::backup::{
+    self, AccessPlan, Archive, ArchiveError, ArchiveFault, Chunker, Done, EphemeralKeys, Maker, Origin, ReportError,
+    Reported, RestoreError, Restored,
+};
+use crate::cluster::audit::event;
+use crate::cluster::identity::JoinSetup;
+use crate::durable::unnamed_file;
+use crate::go_format::object::{self, Members, Object};
+use crate::http::audited::Attempt;
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::client::Client;
+use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::protocol::headers::{self, name, value};
+use crate::http::protocol::upload::{self, Limit, Upload};
+use crate::http::route::{Acl, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder};
+use crate::http::routes::snapshot::consul::{receive, streamed};
+use crate::http::routes::snapshot::work_file::failed;
+use crate::issuer::Issuer;
+use crate::metrics;
+use crate::raft::Consistency;
+use crate::telemetry::chain;
+use konsul_api::archive::{ArchiveFacts, BackupDone, BackupKind, BackupReport, BackupStatus, RestoreAnswer};
+use konsul_api::time::rfc3339;
+use konsul_state::Store;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::path::Path;
+
+pub(crate) const ROUTES: &[Route] = &[
+    RouteBuilder::cluster(Method::Get, "/v1/cluster/archive", "Save the whole state as a verifiable archive")
+        .acl(Acl::Management)
+        .reads(Reads::Consistency)
+        .params(&[])
+        .handler(Handler::Member(|context, request, _| Box::pin(save(context, request)))),
+    RouteBuilder::cluster_write(Method::Put, "/v1/cluster/archive", "Replace the state by that of an archive")
+        .acl(Acl::Management)
+        .params(&[DRY_RUN, ALLOW_CLUSTER_CHANGE, PRETTY])
+        .body(RequestBody::ARCHIVE)
+        .handler(Handler::Member(|context, request, body| Box::pin(restore(context, request, body)))),
+    RouteBuilder::cluster(
+        Method::Get,
+        "/v1/cluster/backup",
+        "Read the last reported backup, and the last verified one",
+    )
+    .reads(Reads::Consistency)
+    .handler(Handler::Member(|context, request, _| Box::pin(status(context, request)))),
+    RouteBuilder::cluster_write(Method::Put, "/v1/cluster/backup", "Report a saved or verified backup, or a failure")
+        .body(RequestBody::json::<BackupReport>())
+        .handler(Handler::Member(|context, request, body| Box::pin(report(context, request, body)))),
+];
+
+const DRY_RUN: Param = Param::new("dry-run", "Verify everything, report what would change, and change nothing.");
+const ALLOW_CLUSTER_CHANGE: Param =
+    Param::new("allow-cluster-change", "Restore it even if the archive belongs to another cluster.");
+
+impl Object<'_> for BackupReport {
+    fn members(&mut self, list: &mut Members<'_>) {
+        let kinds = [("saved", BackupKind::Saved), ("verified", BackupKind::Verified)];
+        list.choice("kind", &mut self.kind, &kinds, "The operation on the archive.");
+        list.member("failed", &mut self.failed, "Whether the operation failed. The other members are then ignored.");
+        list.member("index", &mut self.index, "The log index of the archive.");
+        list.member("bytes", &mut self.bytes, "The size of the archive.");
+        list.member("took_ms", &mut self.took_ms, "The duration of the operation.");
+        list.member(
+            "on_shelf",
+            &mut self.on_shelf,
+            "Whether programs look for the newest archive where it was stored.",
+        );
+        list.require(&["kind", "index", "bytes"]);
+    }
+}
+
+impl From<ArchiveError> for ApiError {
+    fn from(error: ArchiveError) -> ApiError {
+        let text = format!("{}; nothing was changed", chain(&error));
+        match error.fault() {
+            ArchiveFault::Damaged | ArchiveFault::Unsupported => ApiError::bad_request(text),
+            ArchiveFault::TooLarge => {
+                ApiError::too_large(format!("{text}. Raise `http.restore_bytes_max` to accept it."))
+            }
+            ArchiveFault::Host => ApiError::refused(text),
+        }
+    }
+}
+
+impl From<RestoreError> for ApiError {
+    fn from(error: RestoreError) -> ApiError {
+        match error {
+            RestoreError::Propose { source } => source.into(),
+            RestoreError::Holders(source) => source.into(),
+            RestoreError::Refused { why } => ApiError::refused(why),
+            RestoreError::Source { .. } | RestoreError::Leap { .. } => ApiError::refused(error.to_string()),
+        }
+    }
+}
+
+/// `GET`: creates and sends an archive.
+async fn save(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let permit = context.permit(request.options).await?;
+    let consensus = context.cluster.consensus.clone();
+    let dir = context.host.work_dir.clone();
+    let identity = consensus.identity();
+    let maker = Maker {
+        cluster_id: identity.cluster_id,
+        epoch: identity.epoch,
+        node: context.host.node_name.clone(),
+        now_ms: context.host.clock.wall().as_millis(),
+    };
+    let reader = consensus.clone();
+    let made = context.tasks.spawn_blocking(move || {
+        let view = reader.view(&permit)?;
+        let content = unnamed_file(&dir).map_err(failed("make a temporary file", &dir))?;
+        backup::make(&view, maker, content).map_err(|error| ApiError::refused(chain(&error)))
+    });
+    let made = made.await??;
+    let facts = made.facts();
+    tracing::info!(index = facts.index, keys = facts.keys, bytes = facts.bytes, archive = %facts.id, "archive made");
+    let body = streamed(&context.tasks, move |out| {
+        out.write_all(&made.head)?;
+        io::copy(&mut &made.content, out).map(drop)
+    });
+    let mut response = headers::ok(value::OCTETS, body);
+    let told = serde_json::to_string(&facts).expect("strings and numbers are JSON");
+    response.headers_mut().insert(name::ARCHIVE, headers::text_value(&told));
+    headers::read_meta(response.headers_mut(), konsul_state::Index::new(facts.index), context.contact());
+    Ok(response)
+}
+
+/// An archive that was restored on trial.
+struct Trial {
+    facts: ArchiveFacts,
+    of_cluster: [u8; 16],
+    restored: Restored,
+    /// The number of its keys that are not restored.
+    keys_left_out: u64,
+}
+
+impl Trial {
+    fn of(file: File, dir: &Path, bytes_max: u64) -> Result<Trial, ArchiveError> {
+        let mut archive = Archive::open(file)?;
+        let restored = archive.restore_on_trial(dir, bytes_max)?;
+        let ephemeral = restored.store().view().and_then(|view| EphemeralKeys::of(&view));
+        let keys_left_out = ephemeral.map_err(|source| ArchiveError::Load { source })?.count();
+        Ok(Trial { facts: archive.facts(), of_cluster: archive.header.cluster_id, restored, keys_left_out })
+    }
+}
+
+/// `PUT`: restores an archive.
+async fn restore(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let dry_run = request.query.has("dry-run");
+    let bytes_max = context.host.limits.hold().restore_bytes_max;
+    let dir = context.host.work_dir.clone();
+    let file = receive(body, &dir, bytes_max).await?;
+    let trial = context.tasks.spawn_blocking(move || Trial::of(file, &dir, bytes_max));
+    let trial = trial.await??;
+    let ours = context.cluster.consensus.identity().cluster_id;
+    if trial.of_cluster != ours && !request.query.has("allow-cluster-change") {
+        return Err(other_cluster(&trial.facts, ours));
+    }
+    let (before, access) = before(context, &trial).await?;
+    if dry_run {
+        return Ok(request.serialized(&RestoreAnswer { dry_run, ..before }));
+    }
+    // Otherwise, the first client that finds the port could take control of the cluster by restoring an archive with a token that it knows.
+    if matches!(access, AccessPlan::BringBack { .. }) && !matches!(request.client, Client::Local(_)) {
+        return Err(context.only_for_administrators(request, "restore the access control of an archive", ""));
+    }
+    let Trial { facts, of_cluster, restored, .. } = trial;
+    let origin = Origin { cluster_id: Some(of_cluster), index: facts.index };
+    let (keys, archive) = (before.keys, &facts.id);
+    let what = format!("{keys} keys of archive {archive}, in place of {}", before.keys_before);
+    let attempt = Attempt::begin(context, request, event::KV_RESTORE, what);
+    let replacement = Replacement { origin, keys, restored, access, attempt };
+    let replaced = context.tasks.spawn(replace(context, replacement)).await??;
+    let (replaced, Added { services, tenants }) = replaced;
+    let (keys, index) = (replaced.entries, replaced.index.get());
+    Ok(request.serialized(&RestoreAnswer { keys, index, services, tenants, ..before }))
+}
+
+/// A report only names an archive.
+const REPORT_LIMIT: Limit = Limit { bytes_max: 4096, advice: "A report only describes an archive." };
+
+/// `PUT /v1/cluster/backup`: records the result of a backup.
+async fn report(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let text = upload::read(body, REPORT_LIMIT).await?;
+    let told: BackupReport = object::read_own(&text).map_err(|why| {
+        let shape = "{\"kind\": \"saved\" or \"verified\", \"index\": N, \"bytes\": N, \"took_ms\": N}, with \"failed\": true if it did, and \"on_shelf\": true if it is where the newest is looked for";
+        ApiError::bad_request(format!("backup report: {why}; send {shape}"))
+    })?;
+    let kind = match told.kind {
+        BackupKind::Saved => metrics::BackupKind::Saved,
+        BackupKind::Verified => metrics::BackupKind::Verified,
+    };
+    if told.failed {
+        // Not written to the log, because a missing leader may be the reason for the failure.
+        context.host.metrics.backup.count_failure(kind);
+        let reported = Reported::of(&context.cluster.consensus.state().view()?)?;
+        return Ok(request.serialized(&status_of(&reported)));
+    }
+    let time_ms = context.host.clock.wall().as_millis();
+    let done = Done { time_ms, index: told.index, bytes: told.bytes, took_ms: told.took_ms };
+    let on_shelf = told.on_shelf && told.kind == BackupKind::Saved;
+    let reported = backup::report(&context.cluster.consensus, kind, done, on_shelf).await?;
+    Ok(request.serialized(&status_of(&reported)))
+}
+
+/// `GET /v1/cluster/backup`: returns the status of the backups.
+async fn status(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let reported = Reported::of(&context.requested_view(request.options).await?)?;
+    Ok(request.serialized(&status_of(&reported)))
+}
+
+fn status_of(reported: &Reported) -> BackupStatus {
+    let done = |done: Done| BackupDone {
+        time: rfc3339(done.time_ms),
+        index: done.index,
+        bytes: done.bytes,
+        took_ms: done.took_ms,
+    };
+    let Reported { saved, verified, on_shelf } = *reported;
+    BackupStatus { saved: saved.map(done), verified: verified.map(done), on_shelf: on_shelf.map(done) }
+}
+
+impl From<ReportError> for ApiError {
+    fn from(error: ReportError) -> ApiError {
+        match error {
+            ReportError::State(source) => source.into(),
+            ReportError::Propose(source) => source.into(),
+            ReportError::Busy => ApiError::conflict(error.to_string()),
+        }
+    }
+}
+
+fn other_cluster(facts: &ArchiveFacts, ours: [u8; 16]) -> ApiError {
+    let text = format!(
+        "the archive belongs to cluster {}, but this is cluster {}; nothing was changed. To restore it into this \
+         cluster anyway, use `konsulctl snapshot restore --allow-cluster-change`",
+        facts.cluster_id,
+        uuid::Uuid::from_bytes(ours)
+    );
+    ApiError::conflict(text)
+}
+
+/// Compares the current data with the data after the restore, and plans how to restore access control.
+async fn before(context: &Context, trial: &Trial) -> Result<(RestoreAnswer, AccessPlan), ApiError> {
+    let Trial { facts, of_cluster, restored, keys_left_out } = trial;
+    let ours = context.cluster.consensus.identity().cluster_id;
+    let view = context.view(Consistency::Leader).await?;
+    let access = AccessPlan::of(&restored.store().view()?, &view, *of_cluster != ours)?;
+    let (access_control, tokens, tokens_left_out) = match access {
+        AccessPlan::Keep => (None, 0, 0),
+        AccessPlan::LeaveOut { tokens } => (None, 0, tokens),
+        AccessPlan::BringBack { mode, tokens } => (Some(shown_mode(mode)), tokens, 0),
+    };
+    let answer = RestoreAnswer {
+        archive: facts.clone(),
+        cluster_id: uuid::Uuid::from_bytes(ours).to_string(),
+        dry_run: false,
+        keys_before: view.key_count()?,
+        keys: facts.keys.saturating_sub(*keys_left_out),
+        keys_left_out: *keys_left_out,
+        index: view.applied()?.get(),
+        services: 0,
+        tenants: 0,
+        access_control,
+        tokens,
+        tokens_left_out,
+    };
+    Ok((answer, access))
+}
+
+/// The data that replaces all keys.
+struct Replacement {
+    origin: Origin,
+    keys: u64,
+    restored: Restored,
+    access: AccessPlan,
+    attempt: Attempt,
+}
+
+/// The number of objects that were missing in the cluster and were restored.
+#[derive(Debug, Clone, Copy)]
+struct Added {
+    services: u64,
+    tenants: u64,
+}
+
+async fn bring_back_tenants(
+    issuer: &Issuer,
+    setup: Option<&JoinSetup>,
+    archive: &Store,
+    origin: Origin,
+) -> Result<u64, RestoreError> {
+    let failed = |error: &(dyn std::error::Error + 'static)| RestoreError::Refused {
+        why: format!("restore the tenants of the archive: {}", chain(error)),
+    };
+    let missing = issuer.missing(archive).map_err(|error| failed(&error))?;
+    if missing.is_empty() {
+        return Ok(0);
+    }
+    if !issuer.can_have_tenants().map_err(|error| failed(&error))? {
+        // The restore continues without them, because the keys and values are more important.
+        tracing::warn!(
+            tenants = missing.len(),
+            "the tenants of the archive were not restored, because this cluster does not support tenants"
+        );
+        return Ok(0);
+    }
+    if let Some(setup) = setup {
+        setup.found().await.map_err(|error| failed(&error))?;
+    }
+    let cluster_id = origin.cluster_id.unwrap_or_default();
+    issuer.bring_back(&missing, (archive, cluster_id)).await.map_err(|error| failed(&error))
+}
+
+/// Must run in its own task, so that a client that disconnects does not leave a partial restore behind.
+fn replace(
+    context: &Context,
+    replacement: Replacement,
+) -> impl Future<Output = Result<(backup::Replaced, Added), RestoreError>> + Send + 'static {
+    let (consensus, tasks) = (context.cluster.consensus.clone(), context.tasks.clone());
+    let (issuer, setup) = (context.cluster.issuer.clone(), context.cluster.certificates.join_setup.clone());
+    async move {
+        let Replacement { origin, keys, restored, access, attempt } = replacement;
+        // Runs first, because it only adds data: if it fails, every key is unchanged.
+        let added = async {
+            if matches!(access, AccessPlan::BringBack { .. }) {
+                backup::bring_back_access(&consensus, restored.store()).await?;
+            }
+            let services = backup::bring_back(&consensus, restored.store()).await?;
+            let tenants = bring_back_tenants(&issuer, setup.as_ref(), restored.store(), origin).await?;
+            Ok(Added { services, tenants })
+        };
+        let replaced = match added.await {
+            Ok(added) => {
+                let (chunker, chunks) = Chunker::channel();
+                let walking = tasks.spawn_blocking(move || backup::entries_of(restored.store(), chunker));
+                // The task ends when its entries are no longer received.
+                drop(walking);
+                backup::replace(&consensus, origin, keys, chunks).await.map(|replaced| (replaced, added))
+            }
+            Err(error) => Err(error),
+        };
+        attempt.end(&replaced);
+        replaced
+    }
+}

@@ -1,0 +1,205 @@
+//! `/v1/snapshot`: saves all data as an archive in Consul's format, and restores it.
+//!
+//! Saving streams one moment of the state. Restoring verifies the whole archive before the first change, stages the entries through the
+//! log, and replaces the old ones at once, so no reader ever sees a partial restore.
+
+use crate::backup::consul::container::{self, ArchiveError, Configuration, Limits, Meta, Server, Verified};
+use crate::backup::consul::state_file::{StateReader, StateWriter, Written};
+use crate::backup::{self, Chunker};
+use crate::cluster::audit::event;
+use crate::durable::unnamed_file;
+use crate::http::audited::Attempt;
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::body::Body;
+use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::protocol::headers::{self, value};
+use crate::http::protocol::upload::{Limit, Upload};
+use crate::http::route::{Acl, DC, Handler, Method, Reads, RequestBody, Route, RouteBuilder};
+use crate::http::routes::snapshot::work_file::failed;
+use crate::raft::{Consensus, Status};
+use crate::telemetry::chain;
+use bytes::Bytes;
+use konsul_api::number::to_u64;
+use konsul_state::{Index, View};
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Write};
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+use tokio::io::AsyncWriteExt as _;
+use tokio::sync::mpsc;
+use tokio_util::task::TaskTracker;
+
+pub(crate) const ROUTES: &[Route] = &[
+    RouteBuilder::get("/v1/snapshot", "Save the whole state in Consul's format")
+        .acl(Acl::Management)
+        .reads(Reads::Consistency)
+        .params(&[DC])
+        .handler(Handler::Member(|context, request, _| Box::pin(save(context, request)))),
+    RouteBuilder::write(Method::Put, "/v1/snapshot", "Replace all keys by those of an archive in Consul's format")
+        .acl(Acl::Management)
+        .params(&[DC])
+        .body(RequestBody::ARCHIVE)
+        .handler(Handler::Member(|context, request, body| Box::pin(restore(context, request, body)))),
+];
+
+/// The number of pieces of a response that wait for a slow client.
+const CHUNKS_WAITING_MAX: usize = 4;
+const CHUNK_BYTES: usize = 64 * 1024;
+
+/// `GET`: creates and sends a snapshot.
+async fn save(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let permit = context.permit(request.options).await?;
+    let consensus = context.cluster.consensus.clone();
+    let dir = context.host.work_dir.clone();
+    // In a tar file, the size of each file precedes its content, so the state is first written to a temporary file.
+    let spooled = context.tasks.spawn_blocking(move || {
+        let view = consensus.view(&permit)?;
+        let index = view.applied()?;
+        let (state, written) = spool(&view, &dir)?;
+        Ok::<_, ApiError>((state, written, index))
+    });
+    let (state, written, index) = spooled.await??;
+    let meta = meta(&context.cluster.consensus.status(), index, written);
+    let body = streamed(&context.tasks, move |out| container::pack(&meta, state, written, out));
+    let mut response = headers::ok(value::GZIP_FILE, body);
+    headers::read_meta(response.headers_mut(), index, context.contact());
+    Ok(response)
+}
+
+fn spool(view: &View, dir: &Path) -> Result<(File, Written), ApiError> {
+    let file = unnamed_file(dir).map_err(failed("make a temporary file", dir))?;
+    let failed = || failed("write a temporary file", dir);
+    let mut writer = StateWriter::start(BufWriter::with_capacity(CHUNK_BYTES, &file)).map_err(failed())?;
+    view.kv_each(b"", |entry| writer.record(&entry).map_err(failed()))?;
+    let written = writer.finish().map_err(failed())?;
+    Ok((file, written))
+}
+
+fn meta(status: &Status, index: Index, written: Written) -> Meta {
+    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let servers = status.members.iter().map(|member| Server {
+        suffrage: if member.voter { 0 } else { 1 },
+        id: member.peer.id.to_string(),
+        address: member.peer.info.rpc.clone(),
+    });
+    Meta {
+        version: 1,
+        id: format!("{}-{index}-{}", status.term, since_1970.as_millis()),
+        index: index.get(),
+        term: status.term,
+        peers: None,
+        configuration: Configuration { servers: servers.collect() },
+        configuration_index: 0,
+        size: written.bytes,
+        cluster_id: status.cluster_id.map(|id| uuid::Uuid::from_bytes(id).to_string()),
+    }
+}
+
+/// Returns a body that `write` produces while it is sent. A failure truncates it, so that the client cannot mistake it for a complete
+/// archive.
+pub(super) fn streamed(
+    tasks: &TaskTracker,
+    write: impl FnOnce(&mut BufWriter<ChunkWriter>) -> io::Result<()> + Send + 'static,
+) -> Body {
+    let (sender, receiver) = mpsc::channel(CHUNKS_WAITING_MAX);
+    let writing = tasks.spawn_blocking(move || {
+        let mut out = BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter { sender: sender.clone() });
+        if let Err(error) = write(&mut out).and_then(|()| out.flush()) {
+            if error.kind() != io::ErrorKind::BrokenPipe {
+                tracing::error!(%error, "archive was cut short");
+            }
+            // Sending only fails if the client has already disconnected.
+            sender.blocking_send(Err(error)).unwrap_or(());
+        }
+    });
+    // The task ends when the archive is complete or the client has disconnected.
+    drop(writing);
+    Body::Stream(receiver)
+}
+
+pub(super) struct ChunkWriter {
+    sender: mpsc::Sender<Result<Bytes, io::Error>>,
+}
+
+impl Write for ChunkWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let chunk = Bytes::copy_from_slice(bytes);
+        self.sender.blocking_send(Ok(chunk)).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// `PUT`: restores a snapshot.
+async fn restore(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let limits = context.host.limits.hold();
+    let dir = context.host.work_dir.clone();
+    let archive = receive(body, &dir, limits.restore_bytes_max).await?;
+    let limits = Limits { state_bytes_max: limits.restore_bytes_max, value_bytes_max: limits.value_bytes_max };
+    let verified = context.tasks.spawn_blocking(move || container::unpack(archive, &dir, limits)).await?;
+    let verified = verified.map_err(|error| refused(&error))?;
+    let what = format!("{} keys of a snapshot in the form of Consul, in place of all keys", verified.records);
+    let attempt = Attempt::begin(context, request, event::KV_RESTORE, what);
+    let (consensus, tasks) = (context.cluster.consensus.clone(), context.tasks.clone());
+    // Runs in its own task, so that a client that disconnects does not leave a partial restore behind.
+    let restoring = context.tasks.spawn(async move {
+        let replaced = replace(consensus, tasks, verified).await;
+        attempt.end(&replaced);
+        replaced
+    });
+    restoring.await??;
+    Ok(headers::nothing())
+}
+
+/// Returns the whole chain of causes as one text, with the status 500, as Consul does.
+fn refused(error: &ArchiveError) -> ApiError {
+    ApiError::refused(chain(error))
+}
+
+/// Writes the body to an unnamed file.
+pub(super) async fn receive(mut body: Upload, dir: &Path, bytes_max: u64) -> Result<File, ApiError> {
+    let limit = Limit { bytes_max, advice: "Raise `http.restore_bytes_max` to accept it." };
+    body.check(limit)?;
+    let file = unnamed_file(dir).map_err(failed("make a temporary file", dir))?;
+    let mut file = tokio::fs::File::from_std(file);
+    let mut bytes = 0;
+    while let Some(chunk) = body.next().await? {
+        bytes += to_u64(chunk.len());
+        if bytes > limit.bytes_max {
+            return Err(limit.refusal(bytes));
+        }
+        file.write_all(&chunk).await.map_err(failed("write a temporary file", dir))?;
+    }
+    file.flush().await.map_err(failed("write a temporary file", dir))?;
+    Ok(file.into_std().await)
+}
+
+/// Replaces all data by the verified entries.
+async fn replace(consensus: Consensus, tasks: TaskTracker, verified: Verified) -> Result<(), ApiError> {
+    let (entries, origin) = (verified.records, verified.origin);
+    let reader = verified.reader().map_err(|error| refused(&error))?;
+    let (chunker, chunks) = Chunker::channel();
+    let reading = tasks.spawn_blocking(move || read(reader, chunker));
+    // The task ends when its entries are no longer received.
+    drop(reading);
+    backup::replace(&consensus, origin, entries, chunks).await?;
+    Ok(())
+}
+
+/// Sends every record to the chunker.
+fn read(mut reader: StateReader<BufReader<File>>, mut to: Chunker) {
+    loop {
+        match reader.next() {
+            Ok(Some(record)) => {
+                if to.put(record).is_err() {
+                    return;
+                }
+            }
+            Ok(None) => return to.end(Ok(())),
+            Err(error) => return to.end(Err(chain(&error))),
+        }
+    }
+}

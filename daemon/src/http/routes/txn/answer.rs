@@ -1,0 +1,274 @@
+//! The response of a transaction, in Consul's format.
+
+use super::operation::Planned;
+use crate::acl::Guard;
+use crate::http::context::ApiRequest;
+use crate::http::protocol::json;
+use crate::http::read::large::{Document, Part};
+use crate::http::routes::catalog::json::{self as rows, NoTags};
+use konsul_state::{
+    CatalogOp, CatalogRow, CatalogVerb, Check, DecodeError, Entry, Index, Node, Row, Service, StateError, TxnAnswer,
+    TxnEntry, TxnOp, TxnResult, View,
+};
+
+/// The text before and after each result.
+const AROUND: [&str; 2] = ["{\"KV\":", "}"];
+
+/// Adds an empty entry to the results for each `get-or-empty` whose key does not exist, because the log returns no result for it.
+pub(super) fn with_empty(results: Vec<TxnResult>, planned: &[Planned<'_>], ops: &[TxnOp<'_>]) -> Vec<TxnResult> {
+    let is_empty = |(planned, op): &(&Planned<'_>, &TxnOp<'_>)| {
+        matches!((planned, op), (Planned::GetOrEmpty(_), TxnOp::CheckNotExists { .. }))
+    };
+    if !planned.iter().zip(ops).any(|pair| is_empty(&pair)) {
+        return results;
+    }
+    let mut all = Vec::with_capacity(results.len() + 1);
+    let mut results = results.into_iter().peekable();
+    for pair in planned.iter().zip(ops) {
+        match *pair.1 {
+            TxnOp::CheckNotExists { key } if is_empty(&pair) => all.push(TxnResult::Key(empty(key))),
+            TxnOp::Get { .. } | TxnOp::CheckIndex { .. } | TxnOp::CheckSession { .. } | TxnOp::Lock(_) => {
+                all.extend(results.next());
+            }
+            TxnOp::Catalog(ref op) if matches!(op.verb, CatalogVerb::Delete | CatalogVerb::DeleteCas(_)) => {}
+            TxnOp::Catalog(_) => all.extend(results.next()),
+            TxnOp::Write(konsul_state::KvWrite::Set { .. } | konsul_state::KvWrite::Cas { .. }) => {
+                all.extend(results.next());
+            }
+            // The results of a tree have ascending keys, and all have values. The results of a later operation cannot continue that
+            // sequence: a key that was written in between first has a result without a value, and any other key was already in the tree.
+            TxnOp::GetTree { prefix } => {
+                let begin = all.len();
+                while let Some(next) = results.next_if(|next| {
+                    let TxnResult::Key(next) = next else { return false };
+                    let last = all[begin..].last().and_then(key_of);
+                    next.value.is_some() && next.key.starts_with(prefix) && last.is_none_or(|last| *next.key > *last)
+                }) {
+                    all.push(next);
+                }
+            }
+            TxnOp::CheckNotExists { .. } | TxnOp::Write(_) => {}
+        }
+    }
+    all
+}
+
+fn key_of(result: &TxnResult) -> Option<&[u8]> {
+    if let TxnResult::Key(entry) = result { Some(&entry.key) } else { None }
+}
+
+fn empty(key: &[u8]) -> TxnEntry {
+    TxnEntry {
+        key: key.to_vec(),
+        value: None,
+        flags: 0,
+        lock_index: 0,
+        session: None,
+        create_index: 0,
+        modify_index: 0,
+    }
+}
+
+/// Encodes the response as compact JSON. `known_leader` is set for a transaction that only reads.
+pub(super) fn encode(result: &TxnAnswer, known_leader: Option<bool>, datacenter: &str) -> Result<Vec<u8>, DecodeError> {
+    let mut out = Vec::with_capacity(256);
+    match result {
+        Ok(results) => {
+            out.extend_from_slice(RESULTS);
+            for (n, result) in results.iter().enumerate() {
+                if n > 0 {
+                    out.push(b',');
+                }
+                match result {
+                    TxnResult::Key(entry) => write_entry(&mut out, &of_result(entry)),
+                    TxnResult::Node(row) => write_node(&mut out, &row.node()?, datacenter),
+                    TxnResult::Service(row) => write_service(&mut out, &row.service()?),
+                    TxnResult::Check(row) => write_check(&mut out, &row.check()?),
+                }
+            }
+            out.extend_from_slice(NO_ERRORS);
+        }
+        Err(failures) => {
+            out.extend_from_slice(b"{\"Results\":null,\"Errors\":[");
+            for (n, failure) in failures.iter().enumerate() {
+                out.extend_from_slice(if n > 0 { b",{\"OpIndex\":" } else { b"{\"OpIndex\":" });
+                json::number(&mut out, failure.op.into());
+                out.extend_from_slice(b",\"What\":");
+                json::string(&mut out, failure.what.as_bytes());
+                out.push(b'}');
+            }
+            out.push(b']');
+        }
+    }
+    end(&mut out, known_leader);
+    Ok(out)
+}
+
+fn write_entry(out: &mut Vec<u8>, entry: &Entry<'_>) {
+    out.extend_from_slice(AROUND[0].as_bytes());
+    json::entry(out, entry);
+    out.extend_from_slice(AROUND[1].as_bytes());
+}
+
+fn write_node(out: &mut Vec<u8>, row: &Row<Node<'_>>, datacenter: &str) {
+    out.extend_from_slice(b"{\"Node\":");
+    rows::node(out, row, datacenter);
+    out.push(b'}');
+}
+
+fn write_service(out: &mut Vec<u8>, row: &Row<Service<'_>>) {
+    out.extend_from_slice(b"{\"Service\":");
+    rows::service(out, row, NoTags::Null);
+    out.push(b'}');
+}
+
+fn write_check(out: &mut Vec<u8>, row: &Row<Check<'_>>) {
+    out.extend_from_slice(b"{\"Check\":");
+    rows::check(out, row, NoTags::Null);
+    out.push(b'}');
+}
+
+/// Returns the JSON of a row of the catalog in its current state.
+fn found(row: &CatalogRow<'_>, view: &View, guard: &Guard, datacenter: &str) -> Result<Vec<u8>, StateError> {
+    let mut out = Vec::new();
+    match row {
+        CatalogRow::Node(node) => {
+            if let Some(row) = view.node(node.name)?.filter(|row| guard.shows_node(row.value.name)) {
+                write_node(&mut out, &row, datacenter);
+            }
+        }
+        CatalogRow::Service { node, service } => {
+            if let Some(row) = view.service(node, service.id)?.filter(|row| guard.shows_service(row.value.name)) {
+                write_service(&mut out, &row);
+            }
+        }
+        CatalogRow::Check(check) => {
+            if let Some(row) = view.check(check.node, check.id)?.filter(|row| guard.shows_check(&row.value)) {
+                write_check(&mut out, &row);
+            }
+        }
+    }
+    Ok(out)
+}
+
+const RESULTS: &[u8] = b"{\"Results\":[";
+const NO_ERRORS: &[u8] = b"],\"Errors\":null";
+
+fn end(out: &mut Vec<u8>, known_leader: Option<bool>) {
+    if let Some(known_leader) = known_leader {
+        out.extend_from_slice(b",\"Index\":0,\"LastContact\":0,\"KnownLeader\":");
+        out.extend_from_slice(if known_leader { b"true" } else { b"false" });
+        out.extend_from_slice(b",\"ConsistencyLevel\":\"\"");
+    }
+    out.push(b'}');
+}
+
+fn of_result(entry: &TxnEntry) -> Entry<'_> {
+    Entry {
+        lock_index: entry.lock_index,
+        key: &entry.key,
+        flags: entry.flags,
+        value: entry.value.as_deref().unwrap_or_default(),
+        session: entry.session,
+        create_index: Index::new(entry.create_index),
+        modify_index: Index::new(entry.modify_index),
+    }
+}
+
+/// Returns the same response for a transaction that only reads, and in which no operation fails. It is written while it is sent.
+pub(super) fn document(
+    planned: &[Planned<'_>],
+    view: &View,
+    guard: Guard,
+    known_leader: bool,
+    request: &ApiRequest<'_>,
+) -> Result<Document, StateError> {
+    let mut parts = vec![Part::Text(RESULTS.to_vec())];
+    for op in planned {
+        match *op {
+            Planned::GetOrEmpty(key) if !guard.shows_key(key) => {}
+            Planned::GetOrEmpty(key) if view.kv_get(key)?.0.is_none() => {
+                let mut out = Vec::new();
+                write_entry(&mut out, &of_result(&empty(key)));
+                parts.push(Part::Element(out));
+            }
+            Planned::GetOrEmpty(key) | Planned::Op(TxnOp::Get { key }) => parts.push(Part::Entry(key.to_vec())),
+            Planned::Op(TxnOp::GetTree { prefix }) => parts.push(Part::Entries { prefix: prefix.into() }),
+            Planned::Op(TxnOp::CheckIndex { key, .. } | TxnOp::CheckSession { key, .. }) => {
+                let found = view.kv_get(key)?.0.map(|entry| {
+                    let mut out = Vec::new();
+                    write_entry(&mut out, &Entry { value: b"", ..entry });
+                    Part::Element(out)
+                });
+                parts.extend(found);
+            }
+            Planned::Op(TxnOp::Catalog(CatalogOp { ref row, .. })) => {
+                parts.push(Part::Element(found(row, view, &guard, request.datacenter)?));
+            }
+            Planned::Op(TxnOp::CheckNotExists { .. } | TxnOp::Write(_) | TxnOp::Lock(_)) | Planned::Fails(_) => {}
+        }
+    }
+    let mut last = NO_ERRORS.to_vec();
+    end(&mut last, Some(known_leader));
+    parts.push(Part::Text(last));
+    Ok(Document { parts, around: AROUND, pretty: request.pretty(), guard })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use konsul_state::{KvWrite, TxnFailure};
+
+    fn result(key: &str, value: Option<&str>) -> TxnResult {
+        let value = value.map(|value| value.as_bytes().to_vec());
+        TxnResult::Key(TxnEntry { value, flags: 1, create_index: 5, modify_index: 6, ..empty(key.as_bytes()) })
+    }
+
+    #[test]
+    fn answers_match_the_types_of_the_api() {
+        let out = encode(&Ok(vec![result("k", Some("v")), result("k", None)]), Some(true), "dc1").unwrap();
+        let answer: konsul_api::txn::TxnAnswer = serde_json::from_slice(&out).unwrap();
+        let results = answer.results.unwrap();
+        assert_eq!((results[0].kv.value.as_slice(), results[1].kv.value.as_slice()), (&b"v"[..], &b""[..]));
+        assert!(answer.read.unwrap().known_leader);
+        let out = encode(&Err(vec![TxnFailure { op: 2, what: "key \"a\" exists".to_owned() }]), None, "dc1").unwrap();
+        let expected = r#"{"Results":null,"Errors":[{"OpIndex":2,"What":"key \"a\" exists"}]}"#;
+        assert_eq!(String::from_utf8(out).unwrap(), expected);
+    }
+
+    #[test]
+    fn an_empty_entry_stands_where_its_operation_stood() {
+        let tree = || Planned::Op(TxnOp::GetTree { prefix: b"t/" });
+        let get = |key| Planned::Op(TxnOp::Get { key });
+        let set = |key| Planned::Op(TxnOp::Write(KvWrite::Set { key, value: b"v", flags: 0 }));
+        let gone = || Planned::GetOrEmpty(b"gone");
+        let value = Some("v");
+        let table = [
+            (vec![gone()], vec![], vec!["gone"]),
+            (vec![get(b"a"), gone(), get(b"b")], vec![("a", value), ("b", value)], vec!["a", "gone", "b"]),
+            (
+                vec![tree(), gone(), tree(), gone(), get(b"t/2")],
+                vec![("t/1", value), ("t/2", value), ("t/1", value), ("t/2", value), ("t/2", value)],
+                vec!["t/1", "t/2", "gone", "t/1", "t/2", "gone", "t/2"],
+            ),
+            (
+                vec![tree(), gone(), set(b"t/3"), get(b"t/3"), gone()],
+                vec![("t/1", value), ("t/3", None), ("t/3", value)],
+                vec!["t/1", "gone", "t/3", "t/3", "gone"],
+            ),
+            (vec![tree(), gone(), get(b"u")], vec![("u", value)], vec!["gone", "u"]),
+        ];
+        for (planned, results, expected) in table {
+            let op = |planned: &Planned<'static>| match planned {
+                Planned::Op(op) => op.clone(),
+                &Planned::GetOrEmpty(key) => TxnOp::CheckNotExists { key },
+                Planned::Fails(what) => panic!("{what}"),
+            };
+            let ops: Vec<TxnOp<'_>> = planned.iter().map(op).collect();
+            let results = results.into_iter().map(|(key, value)| result(key, value)).collect();
+            let all = with_empty(results, &planned, &ops);
+            let keys: Vec<_> = all.iter().filter_map(key_of).map(String::from_utf8_lossy).collect();
+            assert_eq!(keys, expected, "{planned:?}");
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! The operations of a transaction on hosts, services and checks.
+
+use crate::go_format::object::{Members, Object};
+use crate::http::protocol::query::quoted;
+use crate::http::routes::catalog::body::{CheckBody, NodeBody, ServiceBody};
+use konsul_state::{CatalogOp, CatalogRow, CatalogVerb, TxnOp};
+
+/// An operation as received.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct RowOp {
+    verb: String,
+    row: RowBody,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum RowBody {
+    Node(NodeBody),
+    Service { node: String, service: Box<ServiceBody> },
+    Check(Box<CheckBody>),
+}
+
+impl RowBody {
+    fn word(&self) -> &'static str {
+        match self {
+            RowBody::Node(_) => NodeBody::NAME,
+            RowBody::Service { .. } => ServiceBody::NAME,
+            RowBody::Check(_) => CheckBody::NAME,
+        }
+    }
+}
+
+/// The JSON of an operation. The row is in a member with the name of its type.
+#[derive(Debug, Default)]
+pub(super) struct Received<R> {
+    verb: String,
+    /// The host of a service.
+    node: String,
+    row: R,
+}
+
+impl<'j, R: Object<'j>> Object<'j> for Received<R> {
+    const NAME: &'static str = "TxnOp";
+
+    fn members(&mut self, list: &mut Members<'j>) {
+        let verbs = ["get", "set", "cas", "delete", "delete-cas"];
+        list.one_of("Verb", &mut self.verb, &verbs, "What the operation does.");
+        list.member(R::NAME, &mut self.row, "The object of the operation.");
+        if R::NAME == ServiceBody::NAME {
+            list.member("Node", &mut self.node, "The name of the service's host.");
+        }
+        list.require(&["Verb", R::NAME]);
+    }
+}
+
+impl From<Received<NodeBody>> for RowOp {
+    fn from(Received { verb, row, .. }: Received<NodeBody>) -> RowOp {
+        RowOp { verb, row: RowBody::Node(row) }
+    }
+}
+
+impl From<Received<ServiceBody>> for RowOp {
+    fn from(Received { verb, node, row }: Received<ServiceBody>) -> RowOp {
+        RowOp { verb, row: RowBody::Service { node, service: Box::new(row) } }
+    }
+}
+
+impl From<Received<CheckBody>> for RowOp {
+    fn from(Received { verb, row, .. }: Received<CheckBody>) -> RowOp {
+        RowOp { verb, row: RowBody::Check(Box::new(row)) }
+    }
+}
+
+impl RowOp {
+    pub(super) fn writes(&self) -> bool {
+        matches!(self.verb.as_str(), "set" | "cas" | "delete" | "delete-cas")
+    }
+
+    /// Returns the host that the operation writes, if it is one.
+    pub(super) fn written_node(&mut self) -> Option<&mut NodeBody> {
+        match (self.verb.as_str(), &mut self.row) {
+            ("set" | "cas", RowBody::Node(node)) => Some(node),
+            _ => None,
+        }
+    }
+
+    fn modify_index(&self) -> u64 {
+        match &self.row {
+            RowBody::Node(node) => node.modify_index,
+            RowBody::Service { service, .. } => service.modify_index,
+            RowBody::Check(check) => check.modify_index,
+        }
+    }
+
+    /// Converts to the operation of the state machine. Returns an error if the operation is invalid regardless of the data.
+    pub(super) fn planned(&self) -> Result<TxnOp<'_>, String> {
+        let index = self.modify_index();
+        let verb = match self.verb.as_str() {
+            "get" => CatalogVerb::Get,
+            "set" => CatalogVerb::Set,
+            "cas" => CatalogVerb::Cas(index),
+            "delete" => CatalogVerb::Delete,
+            "delete-cas" => CatalogVerb::DeleteCas(index),
+            other => return Err(format!("unknown {} verb {}", self.row.word(), quoted(other.as_bytes()))),
+        };
+        if verb != CatalogVerb::Get {
+            self.refusal().map_or(Ok(()), Err)?;
+        }
+        let row = match &self.row {
+            RowBody::Node(node) => CatalogRow::Node(node.row()),
+            RowBody::Service { node, service } => CatalogRow::Service { node, service: service.row() },
+            RowBody::Check(check) => CatalogRow::Check(check.row()),
+        };
+        Ok(TxnOp::Catalog(CatalogOp { verb, row }))
+    }
+
+    fn refusal(&self) -> Option<String> {
+        match &self.row {
+            RowBody::Node(node) if node.name.is_empty() => Some("Must provide node".to_owned()),
+            RowBody::Node(node) => node.bad_id(),
+            RowBody::Service { service, .. } if service.name.is_empty() => {
+                Some("Must provide service name with ID".to_owned())
+            }
+            RowBody::Service { service, .. } => {
+                service.has_wildcard_address().then(|| "Invalid service address".to_owned())
+            }
+            RowBody::Check(_) => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::go_format::object;
+
+    fn op<R>(text: &str) -> RowOp
+    where
+        R: for<'j> Object<'j>,
+        RowOp: From<Received<R>>,
+    {
+        object::read::<Received<R>>(text.as_bytes()).unwrap().into()
+    }
+
+    #[test]
+    fn verbs_are_the_same_for_every_kind() {
+        let text = r#"{"Verb":"cas","Node":"n1","Service":{"Service":"web","ModifyIndex":7}}"#;
+        let service = op::<ServiceBody>(text);
+        let TxnOp::Catalog(CatalogOp { verb, row: CatalogRow::Service { node, service: row } }) =
+            service.planned().unwrap()
+        else {
+            panic!("{service:?}")
+        };
+        assert_eq!((verb, node, row.id), (CatalogVerb::Cas(7), "n1", "web"));
+        assert!(service.writes() && !op::<CheckBody>(r#"{"Verb":"get"}"#).writes());
+    }
+
+    #[test]
+    fn invalid_operations_have_the_error_texts_of_consul() {
+        let table = [
+            (op::<NodeBody>(r#"{"Verb":"set"}"#), "Must provide node"),
+            (op::<NodeBody>(r#"{"Verb":"lock","Node":{"Node":"n"}}"#), "unknown Node verb \"lock\""),
+            (op::<ServiceBody>(r#"{"Verb":"delete","Service":{"ID":"s"}}"#), "Must provide service name with ID"),
+        ];
+        for (op, error) in table {
+            assert_eq!(op.planned().unwrap_err(), error, "{op:?}");
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! `PUT /v1/txn`: executes a limited number of operations atomically. A transaction that only reads does not go through the log.
+
+mod answer;
+mod catalog;
+mod operation;
+mod rights;
+
+use crate::acl::Guard;
+use crate::http::audited;
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::body::Body;
+use crate::http::protocol::error::{ApiError, ApiResult, status};
+use crate::http::protocol::gzip;
+use crate::http::protocol::headers::{self, value};
+use crate::http::protocol::json;
+use crate::http::protocol::upload::{self, Upload};
+use crate::http::read::large::{Cost, PIECE_BYTES, SharedView};
+use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Reads, RequestBody, Route, RouteBuilder, Writes};
+use crate::http::routes::catalog::member;
+use crate::http::routes::kv::command_cost;
+use crate::raft::{Consistency, ProposeError};
+use hyper::header::CONTENT_TYPE;
+use konsul_state::{Command, KvWrite, TxnAnswer, TxnFailure, TxnOp, View};
+use operation::{Element, Op, Planned};
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(crate) const ROUTES: &[Route] =
+    &[RouteBuilder::write(Method::Put, "/v1/txn", "Apply several operations, or none of them")
+        .acl(Acl::Operations)
+        .reads(Reads::Consistency)
+        .writes(Writes::BodyDecides)
+        .params(&[DC, PRETTY])
+        .body(RequestBody::json::<Vec<Element<'static>>>())
+        .handler(Handler::Member(|context, request, body| Box::pin(put(context, request, body))))];
+
+/// Up to this size of its results, a transaction may share its log entry with others.
+const GROUPED_RESULT_BYTES_MAX: usize = 64 << 10;
+/// How often a transaction is tried if the key of a `get-or-empty` is created or deleted at the same time.
+const TRIES_MAX: u32 = 20;
+/// How long this node may take to apply the entry that revealed such a change.
+const APPLY_MAX: Duration = Duration::from_secs(1);
+
+async fn put(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let limits = context.host.limits.hold();
+    let text = upload::read(body, context.txn_limit()).await?;
+    let mut ops =
+        operation::parse(&text).map_err(|why| ApiError::bad_request(format!("Failed to parse body: {why}")))?;
+    operation::check_sizes(&ops, limits.txn_ops_max, limits.value_bytes_max)?;
+    for op in &mut ops {
+        if let Op::Catalog(row) = op
+            && let Some(node) = row.written_node()
+        {
+            member::keep_address(context, node)?;
+        }
+    }
+    if ops.iter().any(Op::writes) { write(context, request, &ops).await } else { read(context, request, &ops).await }
+}
+
+async fn write(context: &Context, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> ApiResult {
+    if let Some(elsewhere) = context.send_elsewhere(request)? {
+        return Ok(elsewhere);
+    }
+    let planned = match operation::plan(ops) {
+        Ok(planned) => planned,
+        Err(failures) => return respond(request, &Err(failures), None),
+    };
+    let guard = match context.guard(request) {
+        Ok(guard) => guard,
+        // This node may not know the token yet.
+        Err(_) => context.fresh_guard(request).await?,
+    };
+    let (planned, places) = rights::visible(&guard, planned);
+    let placed = |result: TxnAnswer| result.map_err(|failures| rights::placed(failures, &places));
+    for _ in 0..TRIES_MAX {
+        let ops = resolved(context, &planned).await?;
+        let failures = rights::identities(context, request, &ops).await?;
+        if !failures.is_empty() {
+            return respond(request, &placed(Err(failures)), None);
+        }
+        match propose(context, request, &planned, ops).await {
+            Ok(Some(result)) => return respond(request, &placed(result), None),
+            Ok(None) => {}
+            Err(Stop::Denied(failures)) => return respond(request, &placed(Err(failures)), None),
+            Err(Stop::Api(error)) => return Err(error),
+        }
+    }
+    let text =
+        "other clients repeatedly create and delete keys of `get-or-empty`; nothing was written, try again".to_owned();
+    Err(ApiError::conflict(text))
+}
+
+/// The reason why a transaction was not tried.
+#[derive(Debug, thiserror::Error)]
+enum Stop {
+    #[error("Permission denied")]
+    Denied(Vec<TxnFailure>),
+    #[error(transparent)]
+    Api(#[from] ApiError),
+}
+
+impl From<ProposeError> for Stop {
+    fn from(error: ProposeError) -> Stop {
+        Stop::Api(error.into())
+    }
+}
+
+/// Converts to operations of the state machine.
+async fn resolved<'o>(context: &Context, planned: &[Planned<'o>]) -> Result<Vec<TxnOp<'o>>, ApiError> {
+    let known = |op: &Planned<'o>| if let Planned::Op(op) = op { Some(op.clone()) } else { None };
+    if let Some(ops) = planned.iter().map(known).collect() {
+        return Ok(ops);
+    }
+    Ok(operation::resolve(planned, &context.view(Consistency::Stale).await?)?)
+}
+
+/// Proposes the transaction and returns its result. Returns `None` if it had no effect because the key of a `get-or-empty` was created or
+/// deleted meanwhile.
+async fn propose(
+    context: &Context,
+    request: &ApiRequest<'_>,
+    planned: &[Planned<'_>],
+    ops: Vec<TxnOp<'_>>,
+) -> Result<Option<TxnAnswer>, Stop> {
+    member::keep_all(context, &ops).await?;
+    let consensus = &context.cluster.consensus;
+    let is_weighed = ops
+        .iter()
+        .any(|op| matches!(op, TxnOp::Get { .. } | TxnOp::GetTree { .. } | TxnOp::Write(KvWrite::DeleteTree { .. })));
+    let result_bytes =
+        if is_weighed { command_cost::check(context, &Command::Txn(ops.clone())).await?.result_bytes } else { 0 };
+    // Reserved until the results are encoded.
+    let _share = context.host.limits.reserve(result_bytes).map_err(ApiError::from)?;
+    let may_share = result_bytes <= GROUPED_RESULT_BYTES_MAX;
+    let may_all = |guard: &Guard, view: &View| {
+        let failures = rights::failures(guard, view, planned)?;
+        if failures.is_empty() { Ok(()) } else { Err(Stop::Denied(failures)) }
+    };
+    let changes = context.changes(request);
+    let proposed = changes.propose_sharing(&ops, may_share, may_all);
+    let writes = ops.iter().filter_map(|op| if let TxnOp::Write(write) = op { Some(write) } else { None });
+    let trees = audited::deleted_trees(writes);
+    let committed = audited::deleting(context, request, &trees, proposed, |done| done.outcome.is_ok()).await?;
+    let mut failures = match committed.outcome {
+        Ok(results) => {
+            let guard = context.guard(request)?;
+            let mut results = answer::with_empty(results, planned, &ops);
+            results.retain(|result| rights::shows(&guard, result));
+            return Ok(Some(Ok(results)));
+        }
+        Err(failures) => failures,
+    };
+    // A `get-or-empty` never fails. The other operations fail regardless of what it found.
+    let fails =
+        |op: u32| !matches!(planned.get(usize::try_from(op).unwrap_or(usize::MAX)), Some(Planned::GetOrEmpty(_)));
+    failures.retain(|failure| fails(failure.op));
+    let failures = operation::explained(failures, planned);
+    if failures.is_empty() {
+        // The next try must read a state that includes this change. If the state is not applied in time, the current one is used.
+        let applied = consensus.watches().applied_at_least(committed.index);
+        tokio::time::timeout(APPLY_MAX, applied).await.unwrap_or(());
+        return Ok(None);
+    }
+    Ok(Some(Err(failures)))
+}
+
+async fn read(context: &Context, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> ApiResult {
+    let options = request.query.read_options(request.headers)?;
+    let mut response = match operation::plan(ops) {
+        Ok(planned) => {
+            let view = context.requested_view(options).await?;
+            let guard = context.cluster.access.guard(request.asker, &view)?;
+            let (planned, places) = rights::visible(&guard, planned);
+            let denied = rights::failures(&guard, &view, &planned)?;
+            let ops = operation::resolve(&planned, &view)?;
+            let known_leader = context.contact().known_leader;
+            let result = if denied.is_empty() { view.txn(&ops, PIECE_BYTES)? } else { Some(Err(denied)) };
+            match result {
+                Some(result) => {
+                    let explained = |failures| rights::placed(operation::explained(failures, &planned), &places);
+                    let result = result.map_err(explained).map(|results| {
+                        let mut results = answer::with_empty(results, &planned, &ops);
+                        results.retain(|result| rights::shows(&guard, result));
+                        results
+                    });
+                    respond(request, &result, Some(known_leader))?
+                }
+                None => {
+                    let document = answer::document(&planned, &view, guard, known_leader, request)?;
+                    let moment = Arc::new(SharedView::new(view, document, Arc::new(Cost::default())));
+                    gzip::stream(request.headers, |packed| context.reader.large.send(moment, packed))?
+                }
+            }
+        }
+        Err(failures) => respond(request, &Err(failures), Some(context.contact().known_leader))?,
+    };
+    // There is no index, because a transaction cannot block.
+    headers::contact_meta(response.headers_mut(), context.contact());
+    Ok(response)
+}
+
+/// Returns 200 with the results, or 409 with every failure. `known_leader` is set for a transaction that only reads.
+fn respond(request: &ApiRequest<'_>, result: &TxnAnswer, known_leader: Option<bool>) -> ApiResult {
+    let out = answer::encode(result, known_leader, request.datacenter)?;
+    if result.is_ok() {
+        let out = if request.pretty() { json::pretty(&out) } else { out };
+        return Ok(headers::ok(value::JSON, Body::from(out)));
+    }
+    let mut response = headers::response(status::UNDONE, Body::from(out));
+    response.headers_mut().insert(CONTENT_TYPE, value::JSON);
+    Ok(response)
+}

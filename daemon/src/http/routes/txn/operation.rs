@@ -1,0 +1,330 @@
+//! The operations of a transaction: as received, and as the state machine executes them.
+
+use super::catalog::{Received, RowOp};
+use crate::go_format::json;
+use crate::go_format::object::{JsonType as _, Members, Names, Object, Place};
+use crate::http::protocol::error::ApiError;
+use crate::http::protocol::query;
+use crate::http::routes::catalog::body::{CheckBody, NodeBody, ServiceBody};
+use crate::http::routes::kv;
+use crate::http::routes::session::id;
+use konsul_api::number::to_u64;
+use konsul_state::{KvWrite, LockWrite, StateError, TxnFailure, TxnOp, View};
+use std::borrow::Cow;
+
+/// An operation as received.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Op<'b> {
+    Kv(KvOp<'b>),
+    /// A node, service or check.
+    Catalog(RowOp),
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct KvOp<'b> {
+    verb: Cow<'b, [u8]>,
+    key: Cow<'b, [u8]>,
+    value: Vec<u8>,
+    flags: u64,
+    index: u64,
+    session: Cow<'b, [u8]>,
+}
+
+/// A valid operation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Planned<'o> {
+    Op(TxnOp<'o>),
+    /// `get-or-empty`: returns the entry, or an empty one if the key does not exist. The state machine does not support it; [`resolve`]
+    /// replaces it.
+    GetOrEmpty(&'o [u8]),
+    /// Fails for this reason when it is executed. The other operations are executed as well, so that the client gets all errors at once.
+    Fails(String),
+}
+
+/// An operation that always fails, because no key has this index.
+const FAILS: TxnOp<'_> = TxnOp::CheckIndex { key: b"-", index: u64::MAX };
+
+pub(super) fn check_sizes(ops: &[Op<'_>], ops_max: usize, value_bytes_max: u64) -> Result<(), ApiError> {
+    if ops.len() > ops_max {
+        let text = format!("Transaction contains too many operations ({} > {ops_max})", ops.len());
+        return Err(ApiError::too_large(text));
+    }
+    for op in ops {
+        let Op::Kv(op) = op else { continue };
+        let bytes = to_u64(op.value.len());
+        if bytes > value_bytes_max {
+            let key = query::quoted(&op.key);
+            let text = format!("Value for key {key} is too large ({bytes} > {value_bytes_max} bytes)");
+            return Err(ApiError::too_large(text));
+        }
+    }
+    Ok(())
+}
+
+impl Op<'_> {
+    pub(super) fn writes(&self) -> bool {
+        match self {
+            Op::Catalog(op) => op.writes(),
+            // An unknown verb counts as a read, as in Consul.
+            Op::Kv(op) => {
+                matches!(&*op.verb, b"set" | b"cas" | b"delete" | b"delete-cas" | b"delete-tree" | b"lock" | b"unlock")
+            }
+        }
+    }
+
+    /// Returns the operation, or the reason why the transaction is not tried.
+    fn planned(&self) -> Result<Planned<'_>, String> {
+        let op = match self {
+            Op::Kv(op) => op,
+            Op::Catalog(op) => return op.planned().map(Planned::Op),
+        };
+        let KvOp { key, value, flags, index, session, .. } = op;
+        let (flags, index) = (*flags, *index);
+        if key.is_empty() && *op.verb != *b"delete-tree" {
+            return Err("Must provide key".to_owned());
+        }
+        if let Some(text) = kv::too_long(key) {
+            return Err(text);
+        }
+        Ok(Planned::Op(match &*op.verb {
+            b"set" => TxnOp::Write(KvWrite::Set { key, value, flags }),
+            b"cas" => TxnOp::Write(KvWrite::Cas { key, value, flags, index }),
+            b"delete" => TxnOp::Write(KvWrite::Delete { key }),
+            b"delete-cas" => TxnOp::Write(KvWrite::DeleteCas { key, index }),
+            b"delete-tree" => TxnOp::Write(KvWrite::DeleteTree { prefix: key }),
+            b"get" => TxnOp::Get { key },
+            b"get-or-empty" => return Ok(Planned::GetOrEmpty(key)),
+            b"get-tree" => TxnOp::GetTree { prefix: key },
+            b"check-index" => TxnOp::CheckIndex { key, index },
+            b"check-not-exists" => TxnOp::CheckNotExists { key },
+            verb @ (b"lock" | b"unlock") => {
+                let acquire = verb == b"lock";
+                match id::of_lock(session, acquire) {
+                    Ok(session) => TxnOp::Lock(LockWrite { acquire, key, value, flags, session }),
+                    Err(what) => return Ok(Planned::Fails(what)),
+                }
+            }
+            // Without a session, the operation checks that the key is not locked.
+            b"check-session" if session.is_empty() => TxnOp::CheckSession { key, session: None },
+            b"check-session" => {
+                let id = id::parse(session).map_err(|_| format!("invalid session {}", query::quoted(session)))?;
+                TxnOp::CheckSession { key, session: Some(id) }
+            }
+            other => return Ok(Planned::Fails(format!("unknown KV verb {}", query::quoted(other)))),
+        }))
+    }
+}
+
+/// Returns all operations, or all errors that can be found before the first operation is executed.
+pub(super) fn plan<'o>(ops: &'o [Op<'_>]) -> Result<Vec<Planned<'o>>, Vec<TxnFailure>> {
+    let mut planned = Vec::with_capacity(ops.len());
+    let mut failures = Vec::new();
+    for (n, op) in (0..).zip(ops) {
+        match op.planned() {
+            Ok(op) => planned.push(op),
+            Err(what) => failures.push(TxnFailure { op: n, what }),
+        }
+    }
+    if failures.is_empty() { Ok(planned) } else { Err(failures) }
+}
+
+/// Adds the reasons to the failures of operations that had to fail.
+pub(super) fn explained(mut failures: Vec<TxnFailure>, planned: &[Planned<'_>]) -> Vec<TxnFailure> {
+    for failure in &mut failures {
+        if let Some(Planned::Fails(what)) = planned.get(usize::try_from(failure.op).unwrap_or(usize::MAX)) {
+            failure.what.clone_from(what);
+        }
+    }
+    failures
+}
+
+/// Converts to operations of the state machine. A `get-or-empty` becomes `get` if the key exists at this point of the transaction, and
+/// otherwise `check-not-exists`. Both fail if this has changed when the transaction is applied, and then it is tried again.
+pub(super) fn resolve<'o>(planned: &[Planned<'o>], view: &View) -> Result<Vec<TxnOp<'o>>, StateError> {
+    let mut ops: Vec<TxnOp<'o>> = Vec::with_capacity(planned.len());
+    for op in planned {
+        ops.push(match op {
+            Planned::Op(op) => op.clone(),
+            Planned::Fails(_) => FAILS,
+            &Planned::GetOrEmpty(key) => {
+                let is_there = match ops.iter().rev().find_map(|before| leaves(before, key)) {
+                    Some(is_there) => is_there,
+                    None => view.kv_get(key)?.0.is_some(),
+                };
+                if is_there { TxnOp::Get { key } } else { TxnOp::CheckNotExists { key } }
+            }
+        });
+    }
+    Ok(ops)
+}
+
+/// Returns whether the key exists after this operation, or `None` if the operation does not change that.
+fn leaves(op: &TxnOp<'_>, key: &[u8]) -> Option<bool> {
+    let write = match op {
+        TxnOp::Write(write) => write,
+        TxnOp::Lock(lock) => return (lock.key == key).then_some(true),
+        _others => return None,
+    };
+    match *write {
+        KvWrite::Set { key: written, .. } | KvWrite::Cas { key: written, .. } => (written == key).then_some(true),
+        KvWrite::Delete { key: gone } | KvWrite::DeleteCas { key: gone, .. } => (gone == key).then_some(false),
+        KvWrite::DeleteTree { prefix } => key.starts_with(prefix).then_some(false),
+    }
+}
+
+/// Parses the operations in the body. An operation without any known member is ignored, as in Consul.
+pub(super) fn parse(text: &[u8]) -> Result<Vec<Op<'_>>, String> {
+    let body = json::parse(text)?;
+    let wrong = || format!("json: cannot unmarshal {} into Go value of type api.TxnOps", body.kind().name());
+    let mut elements = body.elements().ok_or_else(wrong)?;
+    let mut ops = Vec::new();
+    while let Some(element) = elements.element() {
+        let element = Element::read(element, Place::body(Names::AnyCase)).map_err(|wrong| wrong.to_string())?;
+        ops.extend(element.op());
+    }
+    Ok(ops)
+}
+
+/// An element of the body. It has one member.
+#[derive(Debug, Default)]
+pub(super) struct Element<'b> {
+    kv: Option<KvOp<'b>>,
+    node: Option<Received<NodeBody>>,
+    service: Option<Received<ServiceBody>>,
+    check: Option<Received<CheckBody>>,
+}
+
+impl<'b> Object<'b> for Element<'b> {
+    const NAME: &'static str = "TxnOp";
+
+    fn members(&mut self, list: &mut Members<'b>) {
+        list.member("KV", &mut self.kv, "An operation on a key.");
+        list.member("Node", &mut self.node, "An operation on a host.");
+        list.member("Service", &mut self.service, "An operation on a service.");
+        list.member("Check", &mut self.check, "An operation on a check.");
+    }
+}
+
+impl<'b> Element<'b> {
+    fn op(self) -> Option<Op<'b>> {
+        let node = self.node.map(RowOp::from);
+        let row = node.or_else(|| self.service.map(RowOp::from)).or_else(|| self.check.map(RowOp::from));
+        self.kv.map(Op::Kv).or_else(|| row.map(Op::Catalog))
+    }
+}
+
+impl<'b> Object<'b> for KvOp<'b> {
+    const NAME: &'static str = "KVTxnOp.KV";
+
+    fn members(&mut self, list: &mut Members<'b>) {
+        list.one_of("Verb", &mut self.verb, &VERBS, "What the operation does.");
+        list.member("Key", &mut self.key, "The key, or the prefix for the tree verbs.");
+        list.member("Value", &mut self.value, "The value, in base64.");
+        list.member("Flags", &mut self.flags, "A number that is stored with the value.");
+        list.member("Index", &mut self.index, "The ModifyIndex that the verb compares with.");
+        list.member("Session", &mut self.session, "The session that locks or unlocks the key, or must hold it.");
+        list.scope();
+        list.require(&["Verb", "Key"]);
+    }
+}
+
+const VERBS: [&str; 13] = [
+    "set",
+    "cas",
+    "lock",
+    "unlock",
+    "get",
+    "get-or-empty",
+    "get-tree",
+    "check-index",
+    "check-session",
+    "check-not-exists",
+    "delete",
+    "delete-tree",
+    "delete-cas",
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_body_is_parsed_as_consul_parses_it() {
+        let ops = parse(br#"[{"KV":{"verb":"cas","KEY":"a","Value":"b25l","Flags":3,"Index":9}},{},{"KV":null}]"#);
+        let op = KvOp {
+            verb: b"cas".into(),
+            key: b"a".into(),
+            value: b"one".to_vec(),
+            flags: 3,
+            index: 9,
+            ..KvOp::default()
+        };
+        assert_eq!(ops.unwrap(), [Op::Kv(op)]);
+        assert_eq!(parse(b"null").unwrap(), []);
+        let named = parse(br#"[{"KV":{"Verb":"get","Namespace":"default","Partition":""}}]"#).unwrap();
+        assert_eq!(named, [Op::Kv(KvOp { verb: b"get".into(), ..KvOp::default() })]);
+    }
+
+    #[test]
+    fn only_writing_verbs_write() {
+        let writes = |verb: &str| Op::Kv(KvOp { verb: verb.as_bytes().to_vec().into(), ..KvOp::default() }).writes();
+        for verb in ["set", "cas", "delete", "delete-cas", "delete-tree", "lock", "unlock"] {
+            assert!(writes(verb), "{verb}");
+        }
+        for verb in ["get", "get-or-empty", "get-tree", "check-index", "check-not-exists", "check-session", "nonsense"]
+        {
+            assert!(!writes(verb), "{verb}");
+        }
+        let catalog = |body: &'static str| parse(body.as_bytes()).unwrap()[0].writes();
+        assert!(catalog(r#"[{"Node":{"Verb":"set","Node":{"Node":"n"}}}]"#));
+        assert!(!catalog(r#"[{"Check":{"Verb":"get"}}]"#));
+    }
+
+    #[test]
+    fn the_mistake_in_each_invalid_operation_is_named() {
+        let body = br#"[{"KV":{"Verb":"set","Key":""}},{"KV":{"Verb":"delete-tree","Key":""}},
+            {"KV":{"Verb":"nonsense","Key":"k"}},{"Node":{"Verb":"set"}}]"#;
+        let ops = parse(body).unwrap();
+        let failures = plan(&ops).unwrap_err();
+        let found: Vec<_> = failures.iter().map(|failure| (failure.op, failure.what.as_str())).collect();
+        assert_eq!(found[0], (0, "Must provide key"));
+        assert_eq!((found[1].0, found.len()), (3, 2));
+    }
+
+    #[test]
+    fn a_failing_operation_does_not_prevent_the_others_from_being_tried() {
+        let ops = parse(
+            br#"[{"KV":{"Verb":"get","Key":"k"}},{"KV":{"Verb":"lock","Key":"k"}},{"KV":{"Verb":"none","Key":"k"}}]"#,
+        );
+        let ops = ops.unwrap();
+        let planned = plan(&ops).unwrap();
+        assert_eq!(
+            planned[1..],
+            ["missing session", "unknown KV verb \"none\""].map(|what| Planned::Fails(what.to_owned()))
+        );
+        let failure = |op| TxnFailure { op, what: "as the log says it".to_owned() };
+        let explained = explained(vec![failure(0), failure(1)], &planned);
+        assert_eq!((&*explained[0].what, &*explained[1].what), ("as the log says it", "missing session"));
+    }
+
+    #[test]
+    fn sizes_are_limited_with_consuls_texts() {
+        let ops = parse(br#"[{"KV":{"Verb":"set","Key":"k","Value":"b25l"}}]"#).unwrap();
+        check_sizes(&ops, 1, 3).unwrap();
+        let error = |ops_max, bytes_max| check_sizes(&ops, ops_max, bytes_max).unwrap_err().to_string();
+        assert_eq!(error(0, 3), "Transaction contains too many operations (1 > 0)");
+        assert_eq!(error(1, 2), "Value for key \"k\" is too large (3 > 2 bytes)");
+    }
+
+    #[test]
+    fn a_later_operation_sees_the_result_of_an_earlier_write() {
+        let set = TxnOp::Write(KvWrite::Set { key: b"a/b", value: b"", flags: 0 });
+        let delete = TxnOp::Write(KvWrite::Delete { key: b"a/b" });
+        let tree = TxnOp::Write(KvWrite::DeleteTree { prefix: b"a/" });
+        for (op, expected) in [(set, Some(true)), (delete, Some(false)), (tree, Some(false))] {
+            assert_eq!(leaves(&op, b"a/b"), expected, "{op:?}");
+            assert_eq!(leaves(&op, b"b"), None, "{op:?}");
+        }
+        assert_eq!(leaves(&TxnOp::Get { key: b"a/b" }, b"a/b"), None);
+    }
+}

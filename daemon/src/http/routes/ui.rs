@@ -1,0 +1,213 @@
+//! `/ui/`: the web page. Its files are parts of this program and contain no data. The page reads and writes through the API, with the rights
+//! of its visitor's token.
+//!
+//! The page itself is requested each time. It names its files below a hash of all of them, so browsers keep them for a year, and a new
+//! version of the program never mixes with the files of an old one.
+
+use crate::http::config::Host;
+use crate::http::context::ApiRequest;
+use crate::http::protocol::body::Body;
+use crate::http::protocol::error::{ApiError, ApiResult, status};
+use crate::http::protocol::gzip;
+use crate::http::protocol::headers::{self, value};
+use crate::http::route::{Handler, Param, Route, RouteBuilder};
+use bytes::Bytes;
+use flate2::Compression;
+use hyper::Response;
+use hyper::header::{
+    ACCEPT, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY, HeaderValue, LOCATION, REFERRER_POLICY,
+    X_CONTENT_TYPE_OPTIONS,
+};
+use konsul_api::text::hex;
+use sha2::{Digest as _, Sha256};
+use std::sync::LazyLock;
+
+pub(crate) const ROUTES: &[Route] = &[
+    RouteBuilder::get("/ui/{path}", "Read the web page, or one of its files")
+        .params(&[PATH])
+        .handler(Handler::Process(|node, request| file(node.host(), request))),
+    RouteBuilder::get("/", "A greeting; browsers are redirected to the web page")
+        .handler(Handler::Process(|node, request| Ok(greet(node.host(), request)))),
+];
+
+const PATH: Param = Param::new("path", "Empty for the page; its files are below a hash.");
+
+const GREETING: &[u8] = b"Consul Agent";
+
+/// The page may only use its own files and the API of this node, and no script can turn text into markup.
+const POLICY: HeaderValue = HeaderValue::from_static(
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
+     form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
+);
+const FOR_A_YEAR: HeaderValue = HeaderValue::from_static("public, max-age=31536000, immutable");
+const NO_REFERRER: HeaderValue = HeaderValue::from_static("no-referrer");
+const CSS: HeaderValue = HeaderValue::from_static("text/css; charset=utf-8");
+const JAVASCRIPT: HeaderValue = HeaderValue::from_static("text/javascript; charset=utf-8");
+const SVG: HeaderValue = HeaderValue::from_static("image/svg+xml");
+
+const INDEX: &str = include_str!("../../../ui/index.html");
+/// Stands for the hash in the addresses of [`INDEX`].
+const HASH: &str = "HASH/";
+/// Stands for the domain of the names of services.
+const DOMAIN: &str = "DOMAIN";
+
+macro_rules! files {
+    ($($name:literal)*) => { &[$(($name, include_str!(concat!("../../../ui/", $name)))),*] };
+}
+
+/// All other files, by name.
+const FILES: &[(&str, &str)] = files![
+    "access.js" "api.js" "app.js" "changes.js" "delete.js" "diff.js" "dom.js" "edit.js" "folder.js" "host.js" "hosts.js"
+    "icon.svg" "key.js" "live.js" "overview.js" "service.js" "services.js" "sign_in.js" "style.css" "time.js" "value.js"
+];
+
+static PAGE: LazyLock<Page> = LazyLock::new(Page::new);
+
+/// The files as they are sent.
+struct Page {
+    hash: String,
+    index: String,
+    /// In the order of [`FILES`].
+    files: Vec<Text>,
+}
+
+/// A file in both forms.
+struct Text {
+    plain: Bytes,
+    packed: Bytes,
+}
+
+impl Text {
+    fn new(plain: impl Into<Bytes>) -> Text {
+        let plain = plain.into();
+        // The text is sent many times, so the effort is worth it.
+        Text { packed: gzip::packed(&plain, Compression::best()).into(), plain }
+    }
+}
+
+impl Page {
+    fn new() -> Page {
+        let mut digest = Sha256::new();
+        for text in FILES.iter().map(|(_, text)| *text).chain([INDEX]) {
+            digest.update(text);
+        }
+        let hash = hex(&digest.finalize()[..8]);
+        let index = INDEX.replace(HASH, &format!("{hash}/"));
+        let files = FILES.iter().map(|(name, text)| match name.rsplit('.').next() {
+            Some("js") => Text::new(without_comments(text)),
+            Some(_) | None => Text::new(*text),
+        });
+        Page { hash, index, files: files.collect() }
+    }
+
+    /// Returns the text of a file, and its type.
+    fn find(&self, path: &str) -> Option<(&Text, HeaderValue)> {
+        let name = path.strip_prefix(self.hash.as_str())?.strip_prefix('/')?;
+        let at = FILES.iter().position(|(own, _)| *own == name)?;
+        let content_type = match name.rsplit('.').next() {
+            Some("css") => CSS,
+            Some("svg") => SVG,
+            Some(_) | None => JAVASCRIPT,
+        };
+        Some((&self.files[at], content_type))
+    }
+}
+
+/// Removes the lines of a script that contain only a comment, which are a quarter of its bytes.
+fn without_comments(script: &str) -> String {
+    let is_comment = |line: &&str| {
+        let line = line.trim_start();
+        let begins = line.starts_with("/*") && (line.ends_with("*/") || !line.contains("*/"));
+        begins || line.starts_with("//") || line.starts_with('*')
+    };
+    script.lines().filter(|line| !is_comment(line)).flat_map(|line| [line, "\n"]).collect()
+}
+
+fn file(host: &Host, request: &ApiRequest<'_>) -> ApiResult {
+    if !host.config.ui {
+        return Err(ApiError::absent("the web page is switched off: http.ui = false"));
+    }
+    let path = std::str::from_utf8(request.rest).unwrap_or_default();
+    let index;
+    let (text, content_type, caching) = if request.rest.is_empty() {
+        let domain = host.dns_domain.as_deref().unwrap_or_default().trim_end_matches('.');
+        index = Text::new(PAGE.index.replace(DOMAIN, domain));
+        (&index, value::HTML, value::NO_CACHE)
+    } else {
+        let found = PAGE.find(path);
+        let (text, content_type) =
+            found.ok_or_else(|| ApiError::absent("this version of the web page has no such file; load /ui/ again"))?;
+        (text, content_type, FOR_A_YEAR)
+    };
+    let is_packed = gzip::accepts(request.headers);
+    let body = if is_packed { &text.packed } else { &text.plain };
+    let mut response = headers::ok(content_type, Body::Whole(body.clone()));
+    let headers = response.headers_mut();
+    if is_packed {
+        headers.insert(CONTENT_ENCODING, value::GZIP);
+    }
+    headers.insert(CACHE_CONTROL, caching);
+    headers.insert(CONTENT_SECURITY_POLICY, POLICY);
+    headers.insert(X_CONTENT_TYPE_OPTIONS, value::NOSNIFF);
+    headers.insert(REFERRER_POLICY, NO_REFERRER);
+    Ok(response)
+}
+
+/// Answers `/` as Consul does. A browser is redirected to the page, by a relative address, because a proxy may add a path.
+fn greet(host: &Host, request: &ApiRequest<'_>) -> Response<Body> {
+    let accepted = request.headers.get(ACCEPT).and_then(|accepted| accepted.to_str().ok()).unwrap_or_default();
+    if !host.config.ui || !accepted.contains("text/html") {
+        return headers::ok(value::TEXT, Body::Whole(GREETING.into()));
+    }
+    let mut response = headers::response(status::AT_PAGE, Body::EMPTY);
+    response.headers_mut().insert(LOCATION, HeaderValue::from_static("ui/"));
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+    use std::path::Path;
+
+    /// Limits of all files together, so that the page stays quick to load and to read.
+    const BYTES_MAX: usize = 100_000;
+    const PACKED_BYTES_MAX: usize = 34_000;
+
+    #[test]
+    fn every_file_of_the_page_is_served_and_together_they_are_small() {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("ui");
+        let names = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        let not_served = ["index.html", "types.d.ts", "tsconfig.json"];
+        let expected: BTreeSet<String> = names.filter(|name| !not_served.contains(&name.as_str())).collect();
+        assert_eq!(FILES.iter().map(|(name, _)| (*name).to_owned()).collect::<BTreeSet<_>>(), expected);
+        let index = Text::new(PAGE.index.as_str());
+        let all = || PAGE.files.iter().chain([&index]);
+        let bytes: usize = all().map(|text| text.plain.len()).sum();
+        let packed_bytes: usize = all().map(|text| text.packed.len()).sum();
+        assert!(bytes <= BYTES_MAX && packed_bytes <= PACKED_BYTES_MAX, "{bytes} bytes, {packed_bytes} compressed");
+    }
+
+    #[test]
+    fn only_lines_without_code_are_left_out() {
+        let script = "/** About. */\n/**\n * @param {a} b\n */\nlet c = 1; // d\n  // e\n  /** @type {f} */ (g).h();\n";
+        assert_eq!(without_comments(script), "let c = 1; // d\n  /** @type {f} */ (g).h();\n");
+    }
+
+    #[test]
+    fn the_page_names_files_of_its_own_version_only() {
+        let index = PAGE.index.as_str();
+        let named: Vec<&str> =
+            index.split('"').filter(|part| part.starts_with(&PAGE.hash) && part.contains('.')).collect();
+        assert!(named.iter().any(|path| path.ends_with("/app.js")), "{index}");
+        for path in &named {
+            assert!(PAGE.find(path).is_some(), "{path}");
+        }
+        assert!(!index.contains(HASH));
+        let (_, content_type) = PAGE.find(&format!("{}/style.css", PAGE.hash)).unwrap();
+        assert_eq!(content_type, CSS);
+        for path in ["app.js", "0123456789abcdef/app.js", format!("{}/types.d.ts", PAGE.hash).as_str()] {
+            assert!(PAGE.find(path).is_none(), "{path}");
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! Services and hosts that do not work. Reads the critical checks, and only the services that they concern.
+
+use super::cluster::member_id;
+use crate::checks::is_maintenance;
+use konsul_api::cluster::Member;
+use konsul_api::number::to_u64;
+use konsul_api::problems::{Explanation, Problem, ProblemKind, Severity};
+use konsul_state::{Check, Row, SERF_HEALTH, StateError, View};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The most hosts that a problem names.
+const HOSTS_MAX: usize = 10;
+/// The longest output of a check that a problem contains.
+const OUTPUT_CHARS_MAX: usize = 1_000;
+/// The longest cause.
+const CAUSE_CHARS_MAX: usize = 300;
+/// The end of the text that stands for a missing reason of a maintenance, as in Consul.
+const NO_REASON: &str = "no reason was provided. This is a default message.";
+
+pub(super) struct Found {
+    pub(super) problems: Vec<Problem>,
+    /// The hosts in maintenance, in lower case.
+    pub(super) maintained: BTreeSet<String>,
+}
+
+/// The reason why an instance does not work. If there are several, the greatest one counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Cause<'v> {
+    /// A check of its host, with its output.
+    Host(&'v str),
+    /// Its own check, with its output.
+    Own(&'v str),
+    /// An operator has put it or its host into maintenance.
+    Maintenance,
+}
+
+/// An instance that does not work.
+#[derive(Debug, Clone)]
+struct Instance<'v> {
+    host: &'v str,
+    cause: Cause<'v>,
+    /// The id of the problem that is the cause; `None`: the instance fails its own check.
+    explained_by: Option<String>,
+    /// When its check became critical, in milliseconds since 1970, if it is known.
+    since: Option<u64>,
+}
+
+impl<'v> Instance<'v> {
+    /// Returns the output of the check that fails.
+    fn output(&self) -> Option<&'v str> {
+        match self.cause {
+            Cause::Own(output) | Cause::Host(output) => Some(output),
+            Cause::Maintenance => None,
+        }
+    }
+}
+
+/// A service with the instances that do not work, by host and id in lower case.
+struct Service<'v> {
+    name: &'v str,
+    failing: BTreeMap<[String; 2], Instance<'v>>,
+}
+
+/// All services with such instances, by name in lower case.
+#[derive(Default)]
+struct Services<'v>(BTreeMap<String, Service<'v>>);
+
+impl<'v> Services<'v> {
+    fn add(&mut self, name: &'v str, id: &str, instance: Instance<'v>) {
+        let service = self.0.entry(name.to_ascii_lowercase());
+        let service = service.or_insert_with(|| Service { name, failing: BTreeMap::new() });
+        let place = [instance.host, id].map(str::to_ascii_lowercase);
+        let known = service.failing.entry(place).or_insert_with(|| instance.clone());
+        let since = known.since.min(instance.since);
+        if instance.cause > known.cause {
+            *known = instance;
+        }
+        known.since = since;
+    }
+}
+
+/// Returns one problem for each service, for each host, and for each maintenance. Instances on a silent host, or in maintenance, are no
+/// problem of their service as long as other instances work. `members`: the members of the cluster, whose silence is reported as that of a
+/// member.
+pub(super) fn find(view: &View, members: &[Member]) -> Result<Found, StateError> {
+    let critical = view.critical_checks()?;
+    let mut services = Services::default();
+    let mut hosts: BTreeMap<String, Vec<&Check<'_>>> = BTreeMap::new();
+    let mut found = Found { problems: Vec::new(), maintained: BTreeSet::new() };
+    for Row { value: check, .. } in &critical {
+        if check.service_id.is_empty() {
+            hosts.entry(check.node.to_ascii_lowercase()).or_default().push(check);
+            continue;
+        }
+        let since = view.status_since(check)?;
+        let maintenance = is_maintenance(check).then(|| Problem { since, ..of_maintenance(check) });
+        let cause = if maintenance.is_some() { Cause::Maintenance } else { Cause::Own(check.output) };
+        let explained_by = maintenance.as_ref().map(|problem| problem.id.clone());
+        services.add(check.service_name, check.service_id, Instance { host: check.node, cause, explained_by, since });
+        found.problems.extend(maintenance);
+    }
+    for (name, checks) in hosts {
+        let maintenance = checks.iter().find(|check| is_maintenance(check));
+        let first = maintenance.unwrap_or(&checks[0]);
+        let host = first.node;
+        let since = view.status_since(first)?;
+        let on_host = view.services_of_node(host)?;
+        let is_member = members.iter().any(|member| member.name.eq_ignore_ascii_case(host));
+        let is_silent_member = is_member && checks.iter().any(|check| check.id == SERF_HEALTH);
+        let (cause, problem) = if maintenance.is_some() {
+            found.maintained.insert(name);
+            (Cause::Maintenance, Some(of_maintenance(first)))
+        } else {
+            let own = checks.iter().copied().filter(|check| !is_member || check.id != SERF_HEALTH);
+            (Cause::Host(first.output), of_host(host, &own.collect::<Vec<_>>(), to_u64(on_host.len())))
+        };
+        let of_member = (is_silent_member && maintenance.is_none()).then(|| member_id(host));
+        let explained_by = of_member.or_else(|| problem.as_ref().map(|problem| problem.id.clone()));
+        for Row { value: service, .. } in &on_host {
+            let instance = Instance { host, cause, explained_by: explained_by.clone(), since };
+            services.add(service.name, service.id, instance);
+        }
+        found.problems.extend(problem.map(|problem| Problem { since, ..problem }));
+    }
+    for service in services.0.values() {
+        found.problems.extend(of_service(service, view.instance_count(service.name)?));
+    }
+    Ok(found)
+}
+
+/// Describes the maintenance that this check marks.
+fn of_maintenance(check: &Check<'_>) -> Problem {
+    let host = check.node;
+    let (name, id, text) = if check.service_id.is_empty() {
+        (host, format!("maintenance/{host}"), format!("{host} is in maintenance"))
+    } else {
+        let text = format!("{} on {host} is in maintenance", check.service_name);
+        (check.service_name, format!("maintenance/{host}/{}", check.service_id), text)
+    };
+    let reason = if check.notes.ends_with(NO_REASON) { "" } else { check.notes };
+    Problem {
+        name: name.to_owned(),
+        hosts: vec![host.to_owned()],
+        explanation: Explanation { cause: reason.to_owned(), ..Explanation::default() },
+        ..Problem::new(id, ProblemKind::Maintenance, Severity::Warning, text)
+    }
+}
+
+fn of_host(name: &str, checks: &[&Check<'_>], services: u64) -> Option<Problem> {
+    let silence = checks.iter().find(|check| check.id == SERF_HEALTH);
+    let worst = match silence {
+        Some(check) => check,
+        None => checks.first()?,
+    };
+    let text = match silence {
+        Some(_) => format!("{name} is silent"),
+        None => format!("{name} fails its check {}", if worst.name.is_empty() { worst.id } else { worst.name }),
+    };
+    // That of a silent host only repeats that it is silent.
+    let cause = if silence.is_some() { String::new() } else { cause(worst.output) };
+    Some(Problem {
+        name: name.to_owned(),
+        hosts: vec![name.to_owned()],
+        count: services,
+        total: services,
+        output: shortened(worst.output),
+        explanation: Explanation { cause, ..Explanation::default() },
+        ..Problem::new(format!("host/{name}"), ProblemKind::Host, Severity::Warning, text)
+    })
+}
+
+fn of_service(service: &Service<'_>, total: u64) -> Option<Problem> {
+    let Service { name, failing } = service;
+    let count = to_u64(failing.len());
+    let is_down = count >= total;
+    let fails_itself = |instance: &&Instance<'_>| matches!(instance.cause, Cause::Own(_));
+    let first = failing.values().find(fails_itself);
+    let other = || failing.values().find(|instance| instance.output().is_some()).or_else(|| failing.values().next());
+    let first = first.or_else(|| other().filter(|_| is_down))?;
+    let mut hosts = vec![first.host.to_owned()];
+    for instance in failing.values().filter(|instance| is_down || instance.output().is_some()) {
+        if hosts.len() < HOSTS_MAX && !hosts.iter().any(|host| host.eq_ignore_ascii_case(instance.host)) {
+            hosts.push(instance.host.to_owned());
+        }
+    }
+    let cause = first.output().map(cause).unwrap_or_default();
+    let severity = if is_down { Severity::Critical } else { Severity::Warning };
+    let text = match is_down {
+        true => format!("{name} has no instance that works"),
+        false => format!("{count} of {total} instances of {name} do not work"),
+    };
+    Some(Problem {
+        name: (*name).to_owned(),
+        hosts,
+        count,
+        total,
+        output: first.output().map(shortened).unwrap_or_default(),
+        since: first.since,
+        explanation: Explanation { cause, explained_by: first.explained_by.clone(), ..Explanation::default() },
+        ..Problem::new(format!("service/{name}"), ProblemKind::Service, severity, text)
+    })
+}
+
+/// Returns the line of a check's output that names the reason: the last one, or the status of an HTTP check that received a web page.
+fn cause(output: &str) -> String {
+    let (status, body) = output.split_once(" Output: ").unwrap_or(("", output));
+    let last = body.lines().rev().map(str::trim).find(|line| !line.is_empty());
+    let line = last.filter(|_| status.is_empty() || !body.trim_start().starts_with('<')).unwrap_or(status).trim();
+    // A long line ends with the reason.
+    let Some((cut, _)) = line.char_indices().rev().nth(CAUSE_CHARS_MAX) else { return line.to_owned() };
+    let rest = &line[cut..];
+    format!("…{}", rest.find(' ').map_or(rest, |space| &rest[space..]))
+}
+
+fn shortened(output: &str) -> String {
+    output.trim().chars().take(OUTPUT_CHARS_MAX).collect()
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::storage::Scratch;
+    use konsul_state::{
+        CatalogWrite, CheckStatus, Command, FormCluster, Index, KvWrite, Node, Outcome, Registration, Times,
+        VERSION_MAX, stamp,
+    };
+
+    /// A critical check.
+    #[derive(Debug, Clone, Copy)]
+    pub(in crate::problems) struct Failing<'a> {
+        pub(in crate::problems) host: &'a str,
+        /// The id of the service; empty: it is a check of the host.
+        pub(in crate::problems) service: &'a str,
+        pub(in crate::problems) id: &'a str,
+        /// The output, or the reason of a maintenance.
+        pub(in crate::problems) says: &'a str,
+    }
+
+    /// Creates a state with instances, given as host and service, and critical checks since this time.
+    pub(in crate::problems) fn state(instances: &[(&str, &str)], critical: &[Failing<'_>], since_ms: u64) -> Scratch {
+        let scratch = Scratch::make(&std::env::temp_dir()).unwrap();
+        let mut commands = vec![Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_MAX })];
+        for (host, name) in instances {
+            let service = konsul_state::Service { id: name, name, ..konsul_state::Service::default() };
+            let registration = Registration { service: Some(service), ..Registration::default() };
+            commands.push(register(host, registration));
+        }
+        for Failing { host, service, id, says } in critical {
+            let status = CheckStatus::Critical;
+            let check = Check { id, service_id: service, output: says, notes: says, status, ..Check::default() };
+            commands.push(register(host, Registration { checks: vec![check], ..Registration::default() }));
+        }
+        apply(&scratch, commands, since_ms);
+        scratch
+    }
+
+    pub(in crate::problems) fn put(scratch: &Scratch, key: &str, value: &[u8]) {
+        apply(scratch, vec![Command::Kv(KvWrite::Set { key: key.as_bytes(), value, flags: 0 })], 1);
+    }
+
+    fn apply(scratch: &Scratch, commands: Vec<Command<'_>>, now_ms: u64) {
+        let times = Times { wall_ms: now_ms, ..Times::default() };
+        let next = scratch.store().view().unwrap().applied().unwrap().get() + 1;
+        let mut batch = scratch.store().batch().unwrap();
+        for (index, command) in (next..).zip(commands) {
+            let mut bytes = Vec::new();
+            command.encode(&mut bytes);
+            let outcome = batch.apply(Index::new(index), &stamp(times, &bytes)).unwrap();
+            assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+        }
+        batch.commit().unwrap();
+    }
+
+    fn register<'a>(name: &'a str, registration: Registration<'a>) -> Command<'a> {
+        let node = Node { name, address: "10.0.0.1", ..Node::default() };
+        Command::Catalog(CatalogWrite::Register(Registration { node, ..registration }))
+    }
+
+    /// The id of a problem, its severity, and the numbers of instances that do not work and of all.
+    type Told = (String, Severity, u64, u64);
+
+    const NOTHING: [Told; 0] = [];
+
+    /// `critical`: checks, given as host, id of the service and id of the check.
+    fn found<'c>(instances: &[(&str, &str)], critical: &[(&'c str, &'c str, &'c str)]) -> Vec<Told> {
+        let failing =
+            |(host, service, id): &(&'c str, &'c str, &'c str)| Failing { host, service, id, says: "refused" };
+        let state = state(instances, &critical.iter().map(failing).collect::<Vec<_>>(), 0);
+        let found = find(&state.store().view().unwrap(), &[]).unwrap();
+        found.problems.into_iter().map(|problem| (problem.id, problem.severity, problem.count, problem.total)).collect()
+    }
+
+    #[test]
+    fn a_service_is_critical_without_an_instance_that_works_and_otherwise_a_warning() {
+        let on_two = [("a", "web"), ("b", "web"), ("b", "db")];
+        assert_eq!(found(&on_two, &[]), NOTHING);
+        let one = ("service/web".to_owned(), Severity::Warning, 1, 2);
+        assert_eq!(found(&on_two, &[("a", "web", "http"), ("a", "web", "tcp")]), [one]);
+        let both = ("service/web".to_owned(), Severity::Critical, 2, 2);
+        assert_eq!(found(&on_two, &[("a", "web", "http"), ("b", "web", "http")]), [both]);
+    }
+
+    #[test]
+    fn a_silent_host_is_one_problem_and_only_services_that_are_down_are_others() {
+        let services = [("a", "web"), ("a", "db"), ("b", "web")];
+        let host = ("host/a".to_owned(), Severity::Warning, 2, 2);
+        let db = ("service/db".to_owned(), Severity::Critical, 1, 1);
+        assert_eq!(found(&services, &[("a", "", SERF_HEALTH)]), [host, db]);
+    }
+
+    #[test]
+    fn a_service_in_maintenance_is_a_problem_if_no_other_instance_works() {
+        let services = [("a", "web"), ("b", "web")];
+        let maintained = ("a", "", "_node_maintenance");
+        let on_a = ("maintenance/a".to_owned(), Severity::Warning, 0, 0);
+        assert_eq!(found(&services, &[maintained, ("a", "", SERF_HEALTH)]), std::slice::from_ref(&on_a));
+        let both = ("service/web".to_owned(), Severity::Critical, 2, 2);
+        assert_eq!(found(&services, &[maintained, ("b", "web", "http")]), [on_a.clone(), both.clone()]);
+        let on_b = ("maintenance/b/web".to_owned(), Severity::Warning, 0, 0);
+        assert_eq!(found(&services, &[maintained, ("b", "web", "_service_maintenance:web")]), [on_b, on_a, both]);
+    }
+
+    #[test]
+    fn the_cause_is_the_line_that_names_the_reason() {
+        let url = "HTTP GET http://127.0.0.1/health: 500 Internal Server Error";
+        for (output, expected) in [
+            (format!("{url} Output: too many connections"), "too many connections".to_owned()),
+            (format!("{url} Output: <html>\n<h1>Error</h1>\n</html>"), url.to_owned()),
+            (format!("{url} Output: "), url.to_owned()),
+            ("Traceback:\n  File x\nKeyError: 'db'\n\n".to_owned(), "KeyError: 'db'".to_owned()),
+            (String::new(), String::new()),
+        ] {
+            assert_eq!(cause(&output), expected, "{output}");
+        }
+        let long = cause(&format!("{} too many connections", "word ".repeat(200)));
+        assert!(long.starts_with("… word") && long.ends_with("too many connections"), "{long}");
+    }
+}

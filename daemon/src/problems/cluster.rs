@@ -1,0 +1,291 @@
+//! Members, backups and certificates that need an operator. The limits are those of the alerts in `grafana/alerts`.
+
+use crate::backup::{Done, Reported};
+use crate::cluster::ca::Stage;
+use crate::cluster::identity::CertificateStatus;
+use crate::tls::Facts;
+use konsul_api::cluster::{ClusterStatus, Member, MemberState};
+use konsul_api::number::{majority, to_u64};
+use konsul_api::problems::{Explanation, Problem, ProblemKind, Severity};
+use serde::Deserialize;
+use std::collections::BTreeSet;
+
+/// A message that waits longer was refused several times.
+const MESSAGE_MS_MAX: u64 = 5 * 60_000;
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
+/// The id of the problem that the cluster has no leader, or too few members.
+const QUORUM: &str = "quorum";
+/// As the alerts KonsulBackupStale and KonsulBackupNever.
+const BACKUP_MS_MAX: u64 = 2 * DAY_MS;
+/// As the alert KonsulBackupUnverified.
+const BACKUP_TEST_MS_MAX: u64 = 7 * DAY_MS;
+/// As the alert KonsulCertExpiring. The node should have renewed its certificate before.
+const CERTIFICATE_MS_MIN: u64 = 20 * HOUR_MS;
+/// As the alert KonsulCertExpiresSoon.
+const CERTIFICATE_CRITICAL_MS: u64 = 8 * HOUR_MS;
+/// As the alert KonsulAuthorityExpiring.
+const AUTHORITY_MS_MIN: u64 = 30 * DAY_MS;
+
+/// Returns the members that do not work, and the danger for the cluster. `maintained`: the hosts in maintenance, in lower case.
+pub(super) fn members(status: &ClusterStatus, maintained: &BTreeSet<String>, now_ms: u64) -> Vec<Problem> {
+    let is_well = |member: &Member| member.state.is_none_or(|state| state == MemberState::Alive);
+    let is_missed = |member: &&Member| !is_well(member) && !maintained.contains(&member.name.to_ascii_lowercase());
+    let missed: Vec<&Member> = status.members.iter().filter(is_missed).collect();
+    let one = |member: &&Member| {
+        let name = &member.name;
+        let (what, silence_ms) = match member.state {
+            Some(MemberState::Down) => ("does not answer", member.last_contact_ms),
+            Some(MemberState::Unhealthy | MemberState::Alive) | None => ("is not reliable", None),
+        };
+        // That of a silent member only repeats how long it has been silent.
+        let cause = member.problem.clone().filter(|_| silence_ms.is_none()).unwrap_or_default();
+        Problem {
+            name: name.clone(),
+            hosts: vec![name.clone()],
+            output: member.problem.clone().unwrap_or_default(),
+            explanation: Explanation { cause, ..Explanation::default() },
+            since: silence_ms.map(|silence_ms| now_ms.saturating_sub(silence_ms)),
+            ..Problem::new(member_id(name), ProblemKind::Member, Severity::Warning, format!("the member {name} {what}"))
+        }
+    };
+    let mut found: Vec<Problem> = missed.iter().map(one).collect();
+    if status.leader.is_none() {
+        // One problem in all: the missing members are why no other one can lead.
+        found.iter_mut().for_each(|problem| problem.explanation.explained_by = Some(QUORUM.to_owned()));
+    }
+    found.extend(quorum(status, missed.first().copied()));
+    found
+}
+
+/// The id of the problem that a member does not work.
+pub(super) fn member_id(name: &str) -> String {
+    format!("member/{name}")
+}
+
+/// `missed`: a member that should work and does not.
+fn quorum(status: &ClusterStatus, missed: Option<&Member>) -> Option<Problem> {
+    let found = |severity, text| Some(Problem::new(QUORUM.to_owned(), ProblemKind::Quorum, severity, text));
+    if status.leader.is_none() {
+        let voters = status.members.iter().filter(|member| member.voter);
+        let reached = voters.clone().filter(|voter| voter.state.is_none_or(|state| state != MemberState::Down)).count();
+        // The others may have a leader that this node does not reach.
+        let is_alone = reached < majority(voters.count());
+        let text = if is_alone {
+            format!("{} reaches no leader: writes fail there", status.node.name)
+        } else {
+            "the cluster has no leader: writes fail".to_owned()
+        };
+        return found(Severity::Critical, text);
+    }
+    // A silent voter loses its vote after a while, and gets it back later.
+    let counts = |member: &&Member| member.voter || member.state == Some(MemberState::Down);
+    let intended = status.members.iter().filter(counts).count().saturating_sub(1) / 2;
+    let left = status.failure_tolerance;
+    // Without a report of the leader, nothing is known about the other members.
+    let missed = missed.filter(|_| status.healthy.is_some())?;
+    if usize::try_from(left).is_ok_and(|left| left >= intended) {
+        return None;
+    }
+    let reserve = match left {
+        0 => found(Severity::Critical, "the next failure stops the cluster".to_owned()),
+        _ => found(Severity::Warning, format!("the cluster survives {left} more failures, fewer than intended")),
+    };
+    let explained_by = Some(member_id(&missed.name));
+    reserve.map(|reserve| Problem { explanation: Explanation { explained_by, ..reserve.explanation }, ..reserve })
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Times {
+    pub(super) now_ms: u64,
+    /// How long the cluster has existed.
+    pub(super) cluster_age_ms: u64,
+}
+
+pub(super) fn backups(reported: &Reported, times: Times) -> Vec<Problem> {
+    let Times { now_ms, cluster_age_ms } = times;
+    let age_ms = |done: Option<Done>| done.map_or(cluster_age_ms, |done| now_ms.saturating_sub(done.time_ms));
+    let found = |id: &str, text| Problem::new(id.to_owned(), ProblemKind::Backup, Severity::Warning, text);
+    // Its age would hide for a long time that later backups are missing.
+    if reported.saved.is_some_and(|done| done.time_ms > now_ms + DAY_MS) {
+        return vec![found(
+            "backup",
+            "the last backup has a time in the future; save one with the right time".to_owned(),
+        )];
+    }
+    let saved_ms = age_ms(reported.saved);
+    if saved_ms > BACKUP_MS_MAX {
+        let text = match reported.saved {
+            Some(_) => format!("the last backup is {} days old", saved_ms / DAY_MS),
+            None => "the cluster has no backup".to_owned(),
+        };
+        return vec![found("backup", text)];
+    }
+    let is_untested = reported.saved.is_some() && age_ms(reported.verified) > BACKUP_TEST_MS_MAX;
+    is_untested.then(|| found("backup-test", "no backup was tested for a week".to_owned())).into_iter().collect()
+}
+
+/// The part of the notifier's record that concerns messages which wait for the receiver, the oldest first.
+#[derive(Debug, Deserialize)]
+struct Waiting {
+    #[serde(default)]
+    queue: Vec<Message>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Message {
+    /// When it was written, in milliseconds since 1970.
+    time: u64,
+}
+
+/// `record`: the value of the key [`konsul_api::kv::NOTIFICATIONS`]. The notifier itself reports a value that it cannot read.
+pub(super) fn messages(record: &[u8], now_ms: u64) -> Option<Problem> {
+    let Waiting { queue } = serde_json::from_slice(record).ok()?;
+    let first = queue.first().filter(|first| now_ms.saturating_sub(first.time) > MESSAGE_MS_MAX)?;
+    let text = "the receiver of notifications does not accept them".to_owned();
+    let found = Problem::new("notifications".to_owned(), ProblemKind::Notification, Severity::Warning, text);
+    Some(Problem { count: to_u64(queue.len()), since: Some(first.time), ..found })
+}
+
+/// When the certificates end that this node knows, in milliseconds since 1970.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Certificates {
+    pub(super) own_ms: Option<u64>,
+    pub(super) authority_ms: Option<u64>,
+}
+
+impl Certificates {
+    pub(crate) fn of(status: &CertificateStatus) -> Certificates {
+        let stored = status.authority.as_ref().and_then(|authority| authority.stored().ok().flatten());
+        let authority_ms = stored.and_then(|stored| {
+            let active = stored.record.generations().iter().find(|generation| generation.stage == Stage::Active)?;
+            Facts::of(&active.certificate).ok().map(|facts| facts.validity.not_after_ms)
+        });
+        let own_ms = status.certificate().map(|own| own.facts.validity.not_after_ms);
+        Certificates { own_ms, authority_ms }
+    }
+
+    /// `node`: the name of this node.
+    pub(super) fn problems(&self, node: &str, now_ms: u64) -> Vec<Problem> {
+        let left = |end_ms: Option<u64>, min_ms: u64| {
+            end_ms.map(|end_ms| end_ms.saturating_sub(now_ms)).filter(|left_ms| *left_ms < min_ms)
+        };
+        let own = left(self.own_ms, CERTIFICATE_MS_MIN).map(|left_ms| {
+            let severity = if left_ms < CERTIFICATE_CRITICAL_MS { Severity::Critical } else { Severity::Warning };
+            let text = match left_ms {
+                0 => format!("the certificate of {node} has expired"),
+                _ => format!("the certificate of {node} expires in {} hours", left_ms / HOUR_MS),
+            };
+            let found = Problem::new(format!("certificate/{node}"), ProblemKind::Certificate, severity, text);
+            Problem { name: node.to_owned(), hosts: vec![node.to_owned()], ..found }
+        });
+        let authority = left(self.authority_ms, AUTHORITY_MS_MIN).map(|left_ms| {
+            let text = format!("the certificate authority of the cluster expires in {} days", left_ms / DAY_MS);
+            Problem::new("authority".to_owned(), ProblemKind::Certificate, Severity::Warning, text)
+        });
+        own.into_iter().chain(authority).collect()
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use serde_json::json;
+
+    const NOW_MS: u64 = 1_800_000_000_000;
+
+    fn texts(problems: &[Problem]) -> Vec<&str> {
+        problems.iter().map(|problem| problem.text.as_str()).collect()
+    }
+
+    /// Describes members n1 and so on with these states. The first one answers, and leads if `has_leader`.
+    pub(in crate::problems) fn status(states: &[&str], failure_tolerance: u32, has_leader: bool) -> ClusterStatus {
+        let member = |(id, state): (u64, &&str)| {
+            json!({ "id": id, "name": format!("n{id}"), "rpc": "", "http": "", "role": "follower", "voter": true,
+                    "lag": 0, "last_contact_ms": 7_000, "state": state })
+        };
+        let leader = has_leader.then(|| json!({ "id": 1, "name": "n1", "rpc": "", "http": "" }));
+        let status = json!({
+            "cluster_id": "c", "leader": leader, "has_quorum": has_leader, "failure_tolerance": failure_tolerance,
+            "healthy": if has_leader { Some(failure_tolerance > 0) } else { None },
+            "members": (1..).zip(states).map(member).collect::<Vec<_>>(),
+            "node": { "id": 1, "name": "n1", "version": "0", "role": "follower", "term": 1, "last_log_index": 0,
+                      "commit_index": 0, "applied_index": 0, "snapshot_index": 0, "last_contact_ms": 0,
+                      "read_only": null },
+        });
+        serde_json::from_value(status).unwrap()
+    }
+
+    #[test]
+    fn a_missing_member_is_a_problem_and_so_is_the_lost_reserve() {
+        let none = BTreeSet::new();
+        let found = |states: &[&str], left, has_leader| members(&status(states, left, has_leader), &none, NOW_MS);
+        assert_eq!(texts(&found(&["alive", "alive", "alive"], 1, true)), [""; 0]);
+        let one = found(&["alive", "alive", "down"], 0, true);
+        assert_eq!(texts(&one), ["the member n3 does not answer", "the next failure stops the cluster"]);
+        assert_eq!((one[0].since, one[1].severity), (Some(NOW_MS - 7_000), Severity::Critical));
+        let of_five = found(&["alive", "alive", "alive", "alive", "unhealthy"], 1, true);
+        let fewer = "the cluster survives 1 more failures, fewer than intended";
+        assert_eq!(texts(&of_five), ["the member n5 is not reliable", fewer]);
+        let alone = found(&["alive", "down", "down"], 0, false);
+        assert_eq!(texts(&alone)[2], "n1 reaches no leader: writes fail there", "the others may have one");
+        let most = found(&["alive", "alive", "down"], 0, false);
+        assert_eq!(texts(&most)[1], "the cluster has no leader: writes fail");
+        // A cluster of one has no reserve by intention.
+        assert_eq!(texts(&found(&["alive"], 0, true)), [""; 0]);
+    }
+
+    #[test]
+    fn a_member_in_maintenance_may_be_away() {
+        let maintained = BTreeSet::from(["n3".to_owned()]);
+        let found = members(&status(&["alive", "alive", "down"], 0, true), &maintained, NOW_MS);
+        assert_eq!(texts(&found), [""; 0]);
+    }
+
+    #[test]
+    fn backups_are_overdue_after_the_times_of_the_alerts() {
+        let done = |days: u64| Some(Done { time_ms: NOW_MS - days * DAY_MS - 1, index: 1, bytes: 1, took_ms: 1 });
+        let found = |saved, verified, age_days: u64| {
+            let times = Times { now_ms: NOW_MS, cluster_age_ms: age_days * DAY_MS + 1 };
+            backups(&Reported { saved, verified, on_shelf: None }, times)
+        };
+        assert_eq!(texts(&found(None, None, 1)), [""; 0]);
+        assert_eq!(texts(&found(None, None, 2)), ["the cluster has no backup"]);
+        assert_eq!(texts(&found(done(3), done(3), 9)), ["the last backup is 3 days old"]);
+        assert_eq!(texts(&found(done(1), done(6), 9)), [""; 0]);
+        assert_eq!(texts(&found(done(1), done(7), 9)), ["no backup was tested for a week"]);
+        assert_eq!(texts(&found(done(1), None, 9)), ["no backup was tested for a week"]);
+        let ahead = Done { time_ms: NOW_MS + 400 * DAY_MS, index: 1, bytes: 1, took_ms: 1 };
+        let future = "the last backup has a time in the future; save one with the right time";
+        assert_eq!(texts(&found(Some(ahead), Some(ahead), 9)), [future]);
+    }
+
+    #[test]
+    fn messages_that_wait_for_minutes_are_a_problem() {
+        let waiting = |minutes: u64| {
+            let time = NOW_MS - minutes * 60_000;
+            let record =
+                json!({ "announced": {}, "queue": [{ "id": "a", "time": time }, { "id": "b", "time": NOW_MS }] });
+            messages(record.to_string().as_bytes(), NOW_MS)
+        };
+        assert_eq!(waiting(5), None);
+        let found = waiting(6).unwrap();
+        assert_eq!((found.since, found.count), (Some(NOW_MS - 360_000), 2));
+        assert_eq!(messages(br#"{"queue":[]}"#, NOW_MS), None);
+        assert_eq!(messages(b"hello", NOW_MS), None);
+    }
+
+    #[test]
+    fn a_certificate_that_was_not_renewed_is_a_problem() {
+        let found = |hours: u64, days: u64| {
+            let (own_ms, authority_ms) = (Some(NOW_MS + hours * HOUR_MS), Some(NOW_MS + days * DAY_MS));
+            Certificates { own_ms, authority_ms }.problems("n1", NOW_MS)
+        };
+        assert_eq!(texts(&found(24, 30)), [""; 0]);
+        let both = found(7, 29);
+        let authority = "the certificate authority of the cluster expires in 29 days";
+        assert_eq!(texts(&both), ["the certificate of n1 expires in 7 hours", authority]);
+        assert_eq!((both[0].severity, both[1].severity), (Severity::Critical, Severity::Warning));
+        assert_eq!(texts(&found(0, 40)), ["the certificate of n1 has expired"]);
+    }
+}

@@ -1,0 +1,131 @@
+//! Decides what fails now. Knows nothing about: HTTP.
+//!
+//! `catalog` finds services and hosts that do not work, and `cluster` members, backups and certificates that need an operator. `answer`
+//! says which one explains which, and puts them into words, so that the page, notifications and `konsulctl` say the same. All three are pure
+//! functions. Their limits are those of the alerts in `grafana/alerts`.
+
+mod answer;
+mod catalog;
+mod cluster;
+#[cfg(test)]
+mod tests;
+
+use crate::acl::{Guard, Sight, shown_mode};
+use crate::backup::{Done, Reported};
+use answer::{Answer, Gaps, SERVICES};
+use cluster::Times;
+use konsul_api::cluster::{ClusterStatus, Member, MemberState};
+use konsul_api::kv::NOTIFICATIONS;
+use konsul_api::number::to_u64;
+use konsul_api::problems::{ClusterSummary, Hidden, Problem, ProblemKind, Problems};
+use konsul_state::{Level, Resource, StateError, View};
+
+pub(crate) use cluster::Certificates;
+
+/// The most problems in an answer without `?all`.
+pub(crate) const PROBLEMS_MAX: usize = 100;
+
+/// What the answer depends on besides the replicated state.
+pub(crate) struct Facts {
+    pub(crate) status: ClusterStatus,
+    pub(crate) certificates: Certificates,
+    pub(crate) datacenter: String,
+    pub(crate) now_ms: u64,
+    /// The most problems in the answer.
+    pub(crate) problems_max: usize,
+}
+
+/// Returns the problems that the client may see. The caller adds the newest changes of keys.
+pub(crate) fn answer(view: &View, guard: &Guard, facts: &Facts, reported: &Reported) -> Result<Problems, StateError> {
+    let Facts { status, datacenter, now_ms, .. } = facts;
+    let mut found = everything(view, facts, reported)?;
+    let is_operator = guard.require(Resource::Operator, b"", Level::Read).is_ok();
+    if !is_operator {
+        found = found.into_iter().filter_map(|problem| shown(problem, guard)).collect();
+        guard.hide();
+    }
+    let gaps = Gaps { hidden: if is_operator { Vec::new() } else { hidden(guard) }, unknown: unknown(status) };
+    let Answer { headline, mut problems, planned } = Answer::of(found, &gaps, *now_ms);
+    let count = to_u64(problems.len());
+    problems.truncate(facts.problems_max);
+    let time = |done: Option<Done>| done.filter(|_| is_operator).map(|done| done.time_ms);
+    let is_working = |member: &&Member| member.state == Some(MemberState::Alive);
+    let cluster = ClusterSummary {
+        id: is_operator.then(|| status.cluster_id.clone()),
+        name: datacenter.clone(),
+        members: to_u64(status.members.len()),
+        working: to_u64(status.members.iter().filter(is_working).count()),
+        may_fail: u64::from(status.failure_tolerance),
+        leader: status.leader.as_ref().filter(|_| is_operator).map(|leader| leader.name.clone()),
+        last_backup: time(reported.saved),
+        last_backup_test: time(reported.verified),
+        acl: shown_mode(view.acl_mode()?),
+    };
+    let Gaps { hidden, unknown } = gaps;
+    Ok(Problems { headline, count, problems, planned, hidden, unknown, cluster, changes: Vec::new() })
+}
+
+fn everything(view: &View, facts: &Facts, reported: &Reported) -> Result<Vec<Problem>, StateError> {
+    let Facts { status, certificates, now_ms, .. } = facts;
+    let catalog = catalog::find(view, &status.members)?;
+    let times = Times { now_ms: *now_ms, cluster_age_ms: view.times()?.cluster_ms };
+    let (notifications, _) = view.kv_get(NOTIFICATIONS.as_bytes())?;
+    let mut found = catalog.problems;
+    found.extend(cluster::members(status, &catalog.maintained, *now_ms));
+    found.extend(cluster::backups(reported, times));
+    found.extend(notifications.and_then(|record| cluster::messages(record.value, *now_ms)));
+    found.extend(certificates.problems(&status.node.name, *now_ms));
+    Ok(found)
+}
+
+/// Returns the part of a problem that a client may see without the right to read everything about the cluster.
+fn shown(mut problem: Problem, guard: &Guard) -> Option<Problem> {
+    match problem.kind {
+        ProblemKind::Service if guard.shows_service(&problem.name) => {
+            // The output is that of the first host.
+            if problem.hosts.first().is_some_and(|host| !guard.shows_node(host)) {
+                problem.output.clear();
+                problem.explanation.cause.clear();
+            }
+            problem.hosts.retain(|host| guard.shows_node(host));
+            Some(problem)
+        }
+        ProblemKind::Host | ProblemKind::Member => guard.shows_node(&problem.name).then_some(problem),
+        ProblemKind::Maintenance => {
+            let is_shown = problem
+                .hosts
+                .iter()
+                .all(|host| guard.shows_node(host) && (*host == problem.name || guard.shows_service(&problem.name)));
+            is_shown.then_some(problem)
+        }
+        ProblemKind::Service
+        | ProblemKind::Quorum
+        | ProblemKind::Backup
+        | ProblemKind::Certificate
+        | ProblemKind::Notification => None,
+    }
+}
+
+/// Lists what a client may not see without the right to read everything about the cluster.
+fn hidden(guard: &Guard) -> Vec<Hidden> {
+    let of = |resource, all: &str| {
+        let what = match guard.sight(resource) {
+            Sight::Everything => return None,
+            Sight::Part => format!("some {all}"),
+            Sight::Nothing => all.to_owned(),
+        };
+        Some(Hidden { what, right: format!("{}:read", resource.word()) })
+    };
+    let cluster = of(Resource::Operator, "backups, certificates and the leader");
+    of(Resource::Service, SERVICES).into_iter().chain(of(Resource::Node, "hosts")).chain(cluster).collect()
+}
+
+/// Lists what this node cannot know at the moment.
+fn unknown(status: &ClusterStatus) -> Vec<String> {
+    let why = match (&status.leader, status.healthy) {
+        (None, _) => "without a leader, changes of services and hosts are not recorded",
+        (Some(_), None) => "the leader has not reported yet which members work",
+        (Some(_), Some(_)) => return Vec::new(),
+    };
+    vec![why.to_owned()]
+}
