@@ -128,8 +128,7 @@ mod tests {
     use std::process::Stdio;
 
     /// The child process of `the_first_signal_cancels_and_a_second_one_exits_at_once`. It never drains.
-    #[tokio::test]
-    #[ignore = "runs as the child process of the_first_signal_cancels_and_a_second_one_exits_at_once"]
+    #[tokio::main(flavor = "current_thread")]
     async fn child_that_never_drains() {
         let token = on_signal().unwrap();
         eprintln!("ready");
@@ -140,8 +139,16 @@ mod tests {
 
     #[test]
     fn the_first_signal_cancels_and_a_second_one_exits_at_once() {
+        if std::env::var_os("IS_CHILD_OF_TEST").is_some() {
+            return child_that_never_drains();
+        }
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "shutdown::tests::child_that_never_drains", "--ignored", "--nocapture"])
+            .args([
+                "--exact",
+                "shutdown::tests::the_first_signal_cancels_and_a_second_one_exits_at_once",
+                "--nocapture",
+            ])
+            .env("IS_CHILD_OF_TEST", "")
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()

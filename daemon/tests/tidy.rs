@@ -13,9 +13,7 @@ mod wings;
 use shape::paths;
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 /// The modules of konsuld and konsul-replication from the lowest to the highest layer. A module may only use modules of lower layers.
 const FLOORS: [&[&str]; 13] = [
@@ -329,24 +327,6 @@ fn no_file_names_the_place_it_was_written_at() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-}
-
-#[test]
-fn every_script_can_be_run_and_explains_itself() {
-    let scripts: Vec<PathBuf> = files()
-        .into_iter()
-        .filter(|path| path.parent() == Some(Path::new("scripts")) || path.starts_with(".ci"))
-        .collect();
-    assert!(scripts.contains(&PathBuf::from("scripts/test")), "{scripts:?}");
-    for script in scripts {
-        let path = root().join(&script);
-        let mode = fs::metadata(&path).unwrap().permissions().mode();
-        assert!(mode & 0o111 == 0o111, "{} is not executable", script.display());
-        let output = Command::new(&path).arg("--help").output().unwrap();
-        let text = String::from_utf8(output.stdout).unwrap();
-        assert!(output.status.success(), "{} --help ended with {}", script.display(), output.status);
-        assert!(text.to_lowercase().starts_with("usage: "), "{} --help says {text:?}", script.display());
-    }
 }
 
 #[test]

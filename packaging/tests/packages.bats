@@ -163,7 +163,7 @@ make_rpm() {
   # The simulated S3 runs as long as this pipe is open for writing.
   mkfifo "$BATS_TEST_TMPDIR/s3"
   exec {s3}<>"$BATS_TEST_TMPDIR/s3"
-  ip netns exec "$SWITCH" "$moto/bin/python" "$REPO/daemon/tests/cluster/s3.py" "$(address 254)" \
+  ip netns exec "$SWITCH" "$moto/bin/python" "$REPO/daemon/tests/support/s3.py" "$(address 254)" \
     <"$BATS_TEST_TMPDIR/s3" >"$BATS_TEST_TMPDIR/s3.told" 2>"$BATS_TEST_TMPDIR/s3.log" {s3}>&- 3>&- &
   wait_until "S3 is served" 60 test -s "$BATS_TEST_TMPDIR/s3.told"
   told=$(cat "$BATS_TEST_TMPDIR/s3.told")

@@ -74,7 +74,7 @@ class Bucket:
     usual_address = address = "s3"
 
     def __init__(self, moto):
-        server = ROOT / "daemon/tests/cluster/s3.py"
+        server = ROOT / "daemon/tests/support/s3.py"
         self.process = subprocess.Popen([moto / "bin/python", server], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         told = self.process.stdout.readline()
         if not told:

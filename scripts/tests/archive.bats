@@ -70,7 +70,7 @@ start_s3() {
   local moto
   moto=$(moto_environment "$root")
   mkfifo "$BATS_TEST_TMPDIR/ask"
-  "$moto/bin/python" "$root/daemon/tests/cluster/s3.py" <"$BATS_TEST_TMPDIR/ask" >"$BATS_TEST_TMPDIR/told" 3>&- &
+  "$moto/bin/python" "$root/daemon/tests/support/s3.py" <"$BATS_TEST_TMPDIR/ask" >"$BATS_TEST_TMPDIR/told" 3>&- &
   s3=$!
   exec 4>"$BATS_TEST_TMPDIR/ask"
   until [[ -s $BATS_TEST_TMPDIR/told ]]; do

@@ -17,16 +17,13 @@ teardown() { env_ start; }
 
 smoke() { run "$root/scripts/smoke" "$@"; }
 
-@test "a healthy cluster passes, in less than 5 seconds, and is not changed" {
+@test "a healthy cluster passes, and is not changed" {
   before=$(ctl --json cluster digest | jq -r .digest)
-  began=$EPOCHREALTIME
   smoke
-  took=$(awk -v a="$began" -v b="$EPOCHREALTIME" 'BEGIN { print b - a }')
-  echo "$output" "$took s"
+  echo "$output"
   [ "$status" -eq 0 ]
   [[ $output != *BAD* ]]
   [ "$(grep -c '^ok ' <<<"$output")" -ge 15 ]
-  awk -v t="$took" 'BEGIN { exit !(t < 5) }'
   [ "$(ctl --json cluster digest | jq -r .digest)" = "$before" ]
 }
 

@@ -1,9 +1,10 @@
 //! `audit --follow`.
 
 use super::{run::konsulctl, server::Server};
+use rustix::process::{Pid, Signal, kill_process};
 use std::{
     io::{BufRead as _, BufReader},
-    process::{Command, Stdio},
+    process::Stdio,
 };
 
 #[test]
@@ -27,8 +28,7 @@ fn each_new_row_is_printed_once_until_ctrl_c() {
     assert_eq!([told(), told()], ["2.0 refused: bad_proof", "3.0 ok"]);
     server.with(|s| s.tell("join", "n5", "ok"));
     assert_eq!(told(), "4.0 ok");
-    let killed = Command::new("kill").args(["-INT", &child.id().to_string()]).status().expect("kill");
-    assert!(killed.success());
+    kill_process(Pid::from_child(&child), Signal::INT).expect("kill");
     assert_eq!(child.wait().expect("wait").code(), Some(0));
     assert!(lines.next().is_none(), "nothing more was printed");
 }

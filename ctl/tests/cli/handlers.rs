@@ -4,10 +4,10 @@ use super::{
     run::{assert_code, konsulctl, run, stderr},
     server::Server,
 };
+use rustix::process::{Pid, Signal, kill_process};
 use std::{
     fs,
     path::Path,
-    process::Command,
     time::{Duration, Instant},
 };
 use tempfile::tempdir;
@@ -36,8 +36,7 @@ fn a_command_reads_the_state_at_the_start_and_after_each_change_until_it_is_aske
     until(&seen, "null\n10\n");
     server.put("a", b"1");
     until(&seen, "null\n10\n\"Value\":\"MQ==\"\n11\n");
-    let asked = Command::new("kill").arg(watch.id().to_string()).status().expect("kill");
-    assert!(asked.success());
+    kill_process(Pid::from_child(&watch), Signal::TERM).expect("kill");
     assert_eq!(watch.wait().expect("wait").code(), Some(0));
 }
 

@@ -1,9 +1,10 @@
 //! `kv watch`.
 
 use super::{run::konsulctl, server::Server};
+use rustix::process::{Pid, Signal, kill_process};
 use std::{
     io::{BufRead as _, BufReader, Read as _},
-    process::{Child, ChildStderr, ChildStdout, Command, Stdio},
+    process::{Child, ChildStderr, ChildStdout, Stdio},
 };
 use tempfile::{TempDir, tempdir};
 
@@ -62,8 +63,7 @@ fn every_change_of_a_key_is_printed_until_ctrl_c() {
     assert_eq!(watch.line(), "deleted a");
     server.put("a", b"3");
     assert_eq!(watch.line(), "set a 14 3");
-    let interrupted = Command::new("kill").args(["-INT", &watch.child.id().to_string()]).status();
-    assert!(interrupted.expect("kill").success());
+    kill_process(Pid::from_child(&watch.child), Signal::INT).expect("kill");
     assert_eq!(watch.end(), (Some(0), String::new()));
 }
 

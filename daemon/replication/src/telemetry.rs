@@ -300,8 +300,6 @@ mod tests {
     }
 
     /// The child process of `a_panic_in_any_thread_is_logged_and_aborts`.
-    #[test]
-    #[ignore = "runs as the child process of a_panic_in_any_thread_is_logged_and_aborts"]
     fn child_that_panics() {
         let node = "n1".to_owned();
         init(&LogConfig { filter: "info".parse().unwrap(), format: LogFormat::Json, node }).unwrap();
@@ -311,8 +309,12 @@ mod tests {
 
     #[test]
     fn a_panic_in_any_thread_is_logged_and_aborts() {
+        if std::env::var_os("IS_CHILD_OF_TEST").is_some() {
+            return child_that_panics();
+        }
         let output = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "telemetry::tests::child_that_panics", "--ignored", "--nocapture"])
+            .args(["--exact", "telemetry::tests::a_panic_in_any_thread_is_logged_and_aborts", "--nocapture"])
+            .env("IS_CHILD_OF_TEST", "")
             .output()
             .unwrap();
         let stderr = String::from_utf8(output.stderr).unwrap();

@@ -28,6 +28,7 @@ pub use definition::{
 };
 pub(crate) use definition::{Document, status_word};
 pub use files::{Definitions, Mistake};
+pub use probe::{Found, Units};
 pub(crate) use rows::is_maintenance;
 
 use crate::metrics::AgentMetrics;
@@ -41,7 +42,7 @@ use konsul_api::sync::lock;
 use konsul_state::{
     CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, Origin, Registration, Row, Service,
 };
-use probe::{Found, limited};
+use probe::limited;
 use rows::{Jobs, Known, NODE_MAINTENANCE, SERVICE_MAINTENANCE, is_own, maintenance};
 use runner::ProbeResources;
 use std::collections::HashMap;

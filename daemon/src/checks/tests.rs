@@ -169,7 +169,8 @@ async fn a_ttl_check_is_critical_when_no_client_reports() {
 async fn a_tcp_check_follows_its_server_and_an_alias_follows_the_check() {
     let state = OneState::with_host();
     let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
-    let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // No other test takes the closed port at this address.
+    let server = tokio::net::TcpListener::bind("127.0.1.2:0").await.unwrap();
     let address = server.local_addr().unwrap();
     let text = format!(r#"{{"Name":"web","Check":{{"TCP":"{address}","Interval":"1s"}}}}"#);
     running.agent.register_service(&service(&text), false).await.unwrap();
@@ -372,7 +373,8 @@ async fn report_host(state: &OneState, status: CheckStatus) {
 #[tokio::test]
 async fn after_a_silence_all_checks_run_at_once() {
     let state = OneState::with_host();
-    let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // No other test takes the closed port at this address.
+    let server = tokio::net::TcpListener::bind("127.0.1.3:0").await.unwrap();
     let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
     let all = |status| (0..8).all(|n| state.status(&format!("service:web{n}")).unwrap().0 == status);
     for n in 0..8 {

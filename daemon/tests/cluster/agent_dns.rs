@@ -1,6 +1,6 @@
 //! DNS on hosts without a server, which answer repeated queries themselves.
 
-use crate::agents::{NAME, addresses, agents, register, wait_addresses};
+use crate::support::agents::{NAME, addresses, agents, register, wait_addresses};
 use crate::support::wait::so;
 use crate::support::{Node, wait_until};
 use serde_json::json;

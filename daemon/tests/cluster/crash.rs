@@ -8,7 +8,7 @@ const WRITERS: usize = 8;
 
 #[test]
 fn a_leader_killed_in_a_write_storm_loses_nothing() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_lan(3);
     let storm = Writers::start(&cluster.addresses(), WRITERS, "w");
     let mut rounds = Vec::new();
     for _ in 0..20 {
@@ -34,7 +34,7 @@ fn a_leader_killed_in_a_write_storm_loses_nothing() {
 
 #[test]
 fn all_three_killed_at_once_lose_nothing() {
-    let cluster = Cluster::start(3);
+    let cluster = Cluster::start_lan(3);
     let storm = Writers::start(&cluster.addresses(), WRITERS, "w");
     for _ in 0..3 {
         storm.wait_progress(200);

@@ -1,66 +1,22 @@
-//! Real processes that are killed, paused, isolated and damaged, and whose disks fill up. Acknowledged writes survive, and a node that
-//! cannot know the current state refuses to answer.
+//! Clusters of real processes that form, elect, replicate, are killed and paused, and one journey through each feature.
+//!
+//! `cargo test` runs these tests, so they need neither root nor other programs, and none of them takes long. All others are in `faults`.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::expect_used, reason = "tests")]
 
-mod agent_copies;
+mod access;
 mod agent_dns;
-mod agent_fleet;
-mod agent_outage;
-mod agent_reads;
-mod agent_traffic;
-mod agent_upgrade;
 mod agents;
-mod attacks;
-mod authority;
-mod autopilot;
 mod backup;
-mod bucket;
-mod by_domain;
 mod catalog;
 mod crash;
-mod damage;
-mod disk;
-mod diverged;
-mod documented_commands;
-mod encryption;
 mod first_release;
-mod folder;
-#[path = "../identity/forged.rs"]
-mod forged;
-mod host_names;
-mod https;
-mod key_history;
-mod linear;
 mod lock_command;
-mod locks;
-mod many_agents;
 mod membership;
-#[path = "../discovery/moto.rs"]
-mod moto;
-mod newcomers;
-mod notifications;
-#[path = "../peer/old_tls.rs"]
-mod old_tls;
 mod outage;
-mod partial_partition;
-mod partition;
 mod pause;
-mod point_in_time;
-mod recovery;
-mod reload;
-mod restored_locks;
-mod rights;
-mod second;
-mod second_site;
-mod secrets;
-mod segments;
 mod snapshot;
 #[allow(dead_code, unused_imports, clippy::explicit_write, reason = "shared with tests that use the rest of it")]
+#[path = "../support/mod.rs"]
 mod support;
-mod token_join;
-mod tokens;
-#[cfg(feature = "otlp")]
-mod traced;
-mod upgraded;
 mod version;

@@ -2,24 +2,20 @@
 //! cluster.
 
 use crate::pause::{NONE, Shared, StopsClients, client};
+use crate::support::members::{call, member, wait_audited, wait_members};
 use crate::support::node::own_program;
 use crate::support::wait::so;
 use crate::support::{Cluster, Node, Options, Reply, Writers, check_writes, wait_until};
 use bytes::Bytes;
-use konsul_api::audit::AuditRow;
-use konsul_api::cluster::{ClusterStatus, ErrorAnswer, Member, MembershipAnswer};
-use konsuld::metrics::PeerMetrics;
-use konsuld::peer::{CallError, LocalIdentity, Pool, Transport};
-use konsuld::raft_types::NodeInfo;
+use konsul_api::cluster::{ClusterStatus, ErrorAnswer, MembershipAnswer};
+use konsuld::peer::CallError;
 use konsuld::tls::{Tls, TlsConfig, TlsVersion};
 use std::fs;
-use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use tokio::runtime::Handle;
 
 /// Exit code of a removed node. A restart would not help.
 const REMOVED: Option<i32> = Some(3);
@@ -42,57 +38,12 @@ fn why(reply: &Reply, status: u16) -> String {
     answer.error
 }
 
-fn member<'s>(status: &'s ClusterStatus, name: &str) -> Option<&'s Member> {
-    status.members.iter().find(|member| member.name == name)
-}
-
-/// Waits until all of these nodes report this many voters and learners.
-pub(crate) fn wait_members(nodes: &[&Node], voters: usize, learners: usize) {
-    wait_until(&format!("{voters} voters and {learners} learners"), || {
-        for node in nodes {
-            let status = node.status()?;
-            let votes = status.members.iter().filter(|member| member.voter).count();
-            so((votes, status.members.len() - votes) == (voters, learners), format!("{:?}", status.members))?;
-            so(status.leader.is_some(), "no leader")?;
-        }
-        Ok(())
-    });
-}
-
-/// Waits for an audit row of this event that contains all of these parts, in any fields.
-pub(crate) fn wait_audited(node: &Node, event: &str, parts: &[&str]) -> AuditRow {
-    wait_until(&format!("the audit has {event} with {parts:?}"), || {
-        let rows: Vec<AuditRow> = node.get("/v1/cluster/audit").map_err(|error| error.to_string())?.json();
-        let told = |row: &&AuditRow| {
-            let text = format!("{} {} {} {} {}", row.who, row.from, row.node, row.what, row.outcome);
-            row.event == event && parts.iter().all(|part| text.contains(part))
-        };
-        rows.iter().find(told).cloned().ok_or_else(|| format!("{rows:#?}"))
-    })
-}
-
 /// Connects to `to` with the id, the name and the certificate of `node`.
 fn call_as(cluster: &Cluster, node: &Node, id: u64, to: &Node) -> Result<Bytes, CallError> {
     let file = |end: &str| cluster.dir.join(format!("{}.{end}", node.name));
     let (cert_file, key_file, ca_file) = (file("pem"), file("key"), cluster.dir.join("ca.pem"));
     let tls = Tls::open(TlsConfig { cert_file, key_file, ca_file, min_version: TlsVersion::V1_3 }).unwrap();
     call(tls, &node.name, id, to)
-}
-
-/// Connects to `to` as a member with this name and id.
-pub(crate) fn call(tls: Tls, name: &str, id: u64, to: &Node) -> Result<Bytes, CallError> {
-    let status = to.status().unwrap();
-    let cluster_id = Some(*uuid::Uuid::parse_str(&status.cluster_id).unwrap().as_bytes());
-    let local = LocalIdentity { cluster_id, node_id: id, name: name.to_owned(), epoch: 0 };
-    let info = NodeInfo { name: to.name.clone(), rpc: format!("{}:8300", to.http.ip()), http: String::new() };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
-        let pool = Pool::new(Transport::Tls(tls), local, PeerMetrics::default(), &Handle::current());
-        let limit = std::time::Duration::from_secs(5);
-        let called = pool.call(status.node.id, &info, Bytes::from_static(b"let me in"), limit).await;
-        pool.close().await;
-        called
-    })
 }
 
 /// Returns a program that runs konsuld as if a service manager had started it.
@@ -247,37 +198,6 @@ fn a_voter_that_is_demoted_stays_a_learner_until_it_is_promoted() {
     assert!(done(&ask(leader, "promote", &format!("{{\"node\":\"{}\"}}", leader.name))).already);
     cluster.wait_healthy();
     cluster.assert_digests_equal();
-}
-
-impl Cluster {
-    /// Changes the node's address in its own configuration, and in those of the nodes in `told`.
-    pub(crate) fn move_node(&mut self, at: usize, told: &[usize]) {
-        let (from, to) = (self.nodes[at].http.ip(), self.elsewhere(at + 1));
-        let (from_text, to_text) = (format!("{from}:"), format!("{to}:"));
-        self.nodes[at].replace_in_config(&from_text, &to_text);
-        for other in told {
-            self.nodes[*other].replace_in_config(&from_text, &to_text);
-        }
-        self.nodes[at].http = SocketAddr::new(to, 8500);
-    }
-
-    /// Waits until every node is healthy at its new address, and the leader reports that address.
-    pub(crate) fn wait_moved(&self) {
-        wait_until("every node is where the leader says", || {
-            let leader = self.nodes[self.leader()].status()?;
-            let moved =
-                |node: &Node| member(&leader, &node.name).is_some_and(|m| m.http.ends_with(&node.http.to_string()));
-            so(self.nodes.iter().all(moved), format!("{:?}", leader.members))
-        });
-        let status = self.wait_healthy();
-        for node in &self.nodes {
-            let member = member(&status, &node.name).unwrap();
-            assert_eq!(
-                (member.rpc.as_str(), member.http.as_str()),
-                (format!("{}:8300", node.http.ip()).as_str(), format!("http://{}", node.http).as_str())
-            );
-        }
-    }
 }
 
 #[test]

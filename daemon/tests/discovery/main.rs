@@ -5,9 +5,9 @@
 mod aws;
 mod dns;
 #[allow(dead_code, reason = "shared with tests that use the rest of it")]
-#[path = "../cluster/support/dnsmasq.rs"]
+#[path = "../support/dnsmasq.rs"]
 mod dnsmasq;
-#[path = "../cluster/support/janitor.rs"]
+#[path = "../support/janitor.rs"]
 mod janitor;
 mod moto;
 

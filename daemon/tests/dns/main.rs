@@ -6,6 +6,8 @@
 mod client;
 mod recording;
 mod server;
+#[path = "../support/subnet.rs"]
+mod subnet;
 
 use hickory_proto::op::{Message, ResponseCode};
 use recording::{Over, differences, line, many, query, registrations};

@@ -2,9 +2,10 @@
 
 use crate::client::{self, Address, Request};
 use crate::recording::{Over, query};
+use crate::subnet::own_address;
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -47,9 +48,7 @@ impl Server {
 
     fn start_until(probe: &str, settings: &[&str]) -> Server {
         let data = tempfile::tempdir().unwrap();
-        let free = [(); 2].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
-        let [http, dns] = free.each_ref().map(|listener| listener.local_addr().unwrap());
-        drop(free);
+        let [http, dns] = [own_address(), own_address()];
         let mut command = Command::new(env!("CARGO_BIN_EXE_konsuld"));
         command.arg("--data-dir").arg(data.path()).arg("--http").arg(http.to_string()).args(["--node-name", NAME]);
         let listen = format!("dns.listen={dns}");

@@ -4,9 +4,9 @@ mod access;
 mod coverage;
 mod restart;
 
-use crate::calm_cluster;
 use crate::support::ctl::konsulctl;
 use crate::support::{Cluster, wait_until};
+use crate::three_voters;
 use coverage::COVERAGE;
 use konsuld::http::{Method, ROUTES, Route};
 use serde_json::Value;
@@ -509,7 +509,7 @@ fn membership(ctl: &Ctl, cluster: &Cluster) {
 
 #[test]
 fn every_command_works_on_a_follower() {
-    let cluster = calm_cluster("");
+    let cluster = three_voters("");
     let ctl = Ctl::new();
     let follower = &cluster.nodes[cluster.followers()[0]];
     keys(&ctl, follower.http);
@@ -541,7 +541,7 @@ fn every_command_works_on_a_follower() {
 
 #[test]
 fn an_unreachable_server_is_named_and_the_next_one_is_asked() {
-    let cluster = calm_cluster("");
+    let cluster = three_voters("");
     let ctl = Ctl::new();
     let (gone, rest) = (&cluster.nodes[cluster.followers()[0]], &cluster.nodes[cluster.leader()]);
     gone.kill9();

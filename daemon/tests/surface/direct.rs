@@ -1,8 +1,8 @@
 //! Reads of keys are served without the HTTP library. Clients notice only the higher speed.
 
-use crate::calm_cluster;
 use crate::client::{self, Address, Answer, Request};
 use crate::support::{Node, wait_until};
+use crate::three_voters;
 use serde_json::{Value, json};
 use std::io::{BufReader, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -58,7 +58,7 @@ fn essence(answer: Answer) -> (u16, Vec<(String, String)>, Vec<u8>) {
 
 #[test]
 fn reads_are_answered_alike_with_and_without_the_library() {
-    let cluster = calm_cluster("");
+    let cluster = three_voters("");
     let node = &cluster.nodes[cluster.leader()];
     let large = "v".repeat(100_000);
     for (key, value) in [("same/a", "1"), ("same/b%20c", ""), ("same/large", large.as_str())] {
@@ -100,7 +100,7 @@ fn reads_are_answered_alike_with_and_without_the_library() {
 
 #[test]
 fn one_connection_reads_writes_and_reads_and_everything_is_answered_in_its_order() {
-    let cluster = calm_cluster("");
+    let cluster = three_voters("");
     let mut connection = Connection::to(cluster.nodes[0].http);
     connection.send(&put("order/a", "0"));
     assert_eq!(connection.answer().body, b"true");
@@ -118,7 +118,7 @@ fn one_connection_reads_writes_and_reads_and_everything_is_answered_in_its_order
 
 #[test]
 fn a_request_sent_while_a_query_waits_is_answered_after_it() {
-    let cluster = calm_cluster("");
+    let cluster = three_voters("");
     let node = &cluster.nodes[cluster.leader()];
     assert!(node.client().put("ahead/a", "", b"0").unwrap().is_true());
     let mut connection = Connection::to(node.http);
@@ -135,7 +135,7 @@ fn a_request_sent_while_a_query_waits_is_answered_after_it() {
 
 #[test]
 fn a_client_that_disconnects_while_a_query_waits_frees_its_place() {
-    let cluster = calm_cluster("");
+    let cluster = three_voters("");
     let node = &cluster.nodes[0];
     assert!(node.client().put("gone/a", "", b"0").unwrap().is_true());
     let mut waiting: Vec<Connection> = (0..50).map(|_| Connection::to(node.http)).collect();
@@ -153,7 +153,7 @@ fn a_client_that_disconnects_while_a_query_waits_frees_its_place() {
 
 #[test]
 fn a_stale_read_of_the_leader_shows_the_write_before_it() {
-    let cluster = calm_cluster("");
+    let cluster = three_voters("");
     let mut client = Connection::to(cluster.nodes[cluster.leader()].http);
     for round in 0..300 {
         let value = round.to_string();
@@ -175,7 +175,7 @@ fn flood(client: &mut Connection, flags: RangeInclusive<u32>) {
 
 #[test]
 fn readers_and_watchers_get_the_last_of_many_writes() {
-    let cluster = calm_cluster("");
+    let cluster = three_voters("");
     let (leader, follower) = (&cluster.nodes[cluster.leader()], &cluster.nodes[cluster.followers()[0]]);
     let mut writer = Connection::to(leader.http);
     let flags = |answer: &Answer| serde_json::from_slice::<Value>(&answer.body).unwrap()[0]["Flags"].clone();

@@ -1,7 +1,7 @@
 //! The content of a cluster's metrics.
 
-use crate::calm_cluster;
 use crate::support::{Node, wait_until};
+use crate::three_voters;
 use konsuld::metrics::Metrics;
 use std::collections::BTreeSet;
 
@@ -31,7 +31,7 @@ fn value(node: &Node, name: &str, labels: &str) -> f64 {
 
 #[test]
 fn every_name_of_consensus_is_there_on_every_node_with_its_help() {
-    let cluster = calm_cluster("");
+    let cluster = three_voters("");
     let of_all = |text: &str| -> BTreeSet<String> {
         names(text).into_iter().filter(|name| !OF_PEERS.contains(&name.as_str())).collect()
     };
@@ -48,7 +48,7 @@ fn every_name_of_consensus_is_there_on_every_node_with_its_help() {
 
 #[test]
 fn leader_and_followers_tell_their_parts() {
-    let cluster = calm_cluster("");
+    let cluster = three_voters("");
     let leader = cluster.leader();
     let term = f64::from(u32::try_from(cluster.nodes[leader].status().unwrap().node.term).unwrap());
     for (at, node) in cluster.nodes.iter().enumerate() {
@@ -79,7 +79,7 @@ fn leader_and_followers_tell_their_parts() {
 
 #[test]
 fn indexes_grow_on_all_nodes_and_commands_are_counted_where_they_came_in() {
-    let cluster = calm_cluster("");
+    let cluster = three_voters("");
     let follower = &cluster.nodes[cluster.followers()[0]];
     let before: Vec<f64> = cluster.nodes.iter().map(|node| value(node, "konsul_raft_applied_index", "")).collect();
     let applied = |command: &str| value(follower, "konsul_raft_apply_total", &format!("type=\"{command}\""));

@@ -1,9 +1,9 @@
 //! Unusual requests of real clients: each one gets an answer, and every key can be addressed. Web pages of other origins cannot use the
 //! API.
 
-use crate::calm_cluster;
 use crate::client::{self, Address, Answer, Request};
 use crate::support::{Cluster, Node, Options, wait_until};
+use crate::three_voters;
 use konsul_api::operator::RaftConfiguration;
 use std::io::{BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
@@ -220,7 +220,7 @@ fn idle_connections_make_room_for_new_ones() {
 
 #[test]
 fn every_node_reports_how_far_the_log_of_each_server_is() {
-    let cluster = calm_cluster("");
+    let cluster = three_voters("");
     assert!(cluster.nodes[0].client().put("a", "", b"1").unwrap().is_true());
     for node in &cluster.nodes {
         wait_until(&format!("{} knows the last index of every server", node.name), || {

@@ -1,8 +1,8 @@
 //! Blocking queries: a write through the leader wakes a client that waits on a follower, and an index never decreases.
 
-use crate::calm_cluster;
 use crate::client::{self, Address, Answer};
 use crate::support::{Cluster, Node, Options, wait_until};
+use crate::three_voters;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
@@ -34,7 +34,7 @@ fn transfer(cluster: &Cluster) {
 
 #[test]
 fn a_write_through_the_leader_wakes_all_watchers_of_a_follower_with_the_same_index() {
-    let cluster = calm_cluster("");
+    let cluster = three_voters("");
     let (leader, follower) = (&cluster.nodes[cluster.leader()], &cluster.nodes[cluster.followers()[0]]);
     assert!(leader.client().put("wake/key", "", b"0").unwrap().is_true());
     for round in 1..=3 {
@@ -74,7 +74,7 @@ fn follow(nodes: Vec<SocketAddr>, path: &'static str, stop: &AtomicBool) -> Vec<
 
 #[test]
 fn an_index_never_goes_back_when_the_leader_changes_or_everything_is_restored() {
-    let cluster = calm_cluster("");
+    let cluster = three_voters("");
     let all = cluster.addresses();
     let put = |key: &str, value: &str| {
         let node = &cluster.nodes[cluster.leader()];

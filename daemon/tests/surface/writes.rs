@@ -1,8 +1,8 @@
 //! Tests every writing route of the table on followers, and checks that followers answer all other routes themselves.
 
-use crate::calm_cluster;
 use crate::client::{self, Address, Answer, Request};
 use crate::support::{Cluster, Node, wait_until};
+use crate::three_voters;
 use konsul_api::cluster::{ClusterStatus, Role};
 use konsuld::http::{Method, ROUTES, RequestBody, Route, Writes};
 use std::net::SocketAddr;
@@ -276,7 +276,7 @@ fn check_all(cluster: &Cluster, usual: Usual) {
 
 /// Runs the checks with the first leader and with the next one.
 fn check(http: &'static str, usual: Usual) {
-    let cluster = calm_cluster(http);
+    let cluster = three_voters(http);
     let first = cluster.leader();
     check_all(&cluster, usual);
     let next = &cluster.nodes[cluster.followers()[0]].name;

@@ -1,6 +1,7 @@
 //! The admin socket: the same API for the administrators of this host, who are identified by their processes.
 
-use crate::launch::{Daemon, Manager, Service, free_address};
+use crate::launch::{Daemon, Manager, Service};
+use crate::support::own_address;
 use crate::support::{Http, wait_until};
 use rustix::process::{getgid, getuid};
 use serde_json::Value;
@@ -24,8 +25,8 @@ pub(crate) fn ask(socket: &Path, method: &str, path: &str) -> (u16, Value) {
 }
 
 pub(crate) fn entered(manager: &Manager, more: &[&str]) -> Vec<String> {
-    let mut args = manager.alone(free_address());
-    let rpc = free_address().to_string();
+    let mut args = manager.alone(own_address());
+    let rpc = own_address().to_string();
     args.extend(["--set", "cluster.form=init", "--rpc", &rpc].map(str::to_owned));
     args.extend(more.iter().map(|arg| (*arg).to_owned()));
     args

@@ -1,6 +1,7 @@
 //! File descriptors that the service manager keeps for the next process.
 
-use crate::launch::{Daemon, Manager, Service, free_address};
+use crate::launch::{Daemon, Manager, Service};
+use crate::support::own_address;
 use crate::support::{Http, skip};
 use rustix::process::geteuid;
 use std::fs::File;
@@ -17,7 +18,7 @@ fn after_a_crash_the_state_is_trusted_if_its_directory_was_kept_open() {
         return skip("a process gets mounts of its own from root only");
     }
     let manager = Manager::new();
-    let address = free_address();
+    let address = own_address();
     let start = |kept: Option<OwnedFd>| {
         let sockets = kept.map(|fd| ("state", fd)).into_iter().collect();
         manager.start(Service { args: manager.alone(address), sockets, own_mounts: true, ..Service::default() })

@@ -208,11 +208,6 @@ pub(crate) fn listener() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
-/// Returns an address without a listener at the moment.
-pub(crate) fn free_address() -> SocketAddr {
-    listener().1
-}
-
 pub(crate) fn status(address: SocketAddr) -> ClusterStatus {
     let reply = Http::new(address).get("/v1/cluster/status").unwrap();
     assert_eq!(reply.status, 200, "{reply}");

@@ -11,6 +11,7 @@ mod restart;
 mod sockets;
 mod start;
 #[allow(dead_code, unused_imports, clippy::explicit_write, reason = "shared with tests that use the rest of it")]
-#[path = "../cluster/support/mod.rs"]
+#[path = "../support/mod.rs"]
 mod support;
+mod units;
 mod watchdog;

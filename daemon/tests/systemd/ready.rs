@@ -1,6 +1,7 @@
 //! The notifications to the service manager at start and stop.
 
-use crate::launch::{Manager, Service, free_address};
+use crate::launch::{Manager, Service};
+use crate::support::own_address;
 use crate::support::{Http, certs, wait_until};
 use rustix::process::Signal;
 use std::fs;
@@ -13,7 +14,7 @@ fn position(messages: &[String], what: &str) -> usize {
 #[test]
 fn a_node_is_ready_when_it_serves_and_describes_itself() {
     let manager = Manager::new();
-    let address = free_address();
+    let address = own_address();
     let mut daemon = manager.start(Service { args: manager.alone(address), ..Service::default() });
     let messages = manager.messages_until(|message| message == "READY=1");
     let reply = Http::new(address).get("/health/ready").unwrap();
@@ -29,7 +30,7 @@ fn a_node_is_ready_when_it_serves_and_describes_itself() {
 fn a_voter_without_a_majority_is_not_ready_and_is_given_time() {
     let manager = Manager::new();
     let nodes: Vec<(String, SocketAddr, SocketAddr)> =
-        (1..=3).map(|n| (format!("n{n}"), free_address(), free_address())).collect();
+        (1..=3).map(|n| (format!("n{n}"), own_address(), own_address())).collect();
     let names: Vec<_> = nodes.iter().map(|(name, rpc, _)| (name.clone(), rpc.ip())).collect();
     certs::write(manager.dir.path(), &names);
     let peers: Vec<String> = (1..)
@@ -97,8 +98,8 @@ fn a_voter_without_a_majority_is_not_ready_and_is_given_time() {
 #[test]
 fn a_node_that_waits_for_an_operator_is_ready_and_names_the_reason() {
     let manager = Manager::new();
-    let mut args = manager.alone(free_address());
-    let rpc = free_address().to_string();
+    let mut args = manager.alone(own_address());
+    let rpc = own_address().to_string();
     args.extend(["--set", "cluster.form=init", "--rpc", &rpc].map(str::to_owned));
     let mut daemon = manager.start(Service { args, ..Service::default() });
     let messages = manager.messages_until(|message| message == "READY=1");
@@ -114,7 +115,7 @@ fn a_reload_is_announced_and_ended_whether_it_is_done_or_refused() {
     let manager = Manager::new();
     let config = manager.path("konsul.toml");
     fs::write(&config, "[http]\nvalue_bytes_max = \"64KiB\"\n").unwrap();
-    let mut args = manager.alone(free_address());
+    let mut args = manager.alone(own_address());
     args.extend(["--config", config.to_str().unwrap()].map(str::to_owned));
     let mut daemon = manager.start(Service { args, ..Service::default() });
     manager.messages_until(|message| message == "READY=1");

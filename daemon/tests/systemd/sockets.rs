@@ -1,6 +1,7 @@
 //! Sockets that the service manager passes to the daemon.
 
-use crate::launch::{Manager, Service, free_address, listener, status};
+use crate::launch::{Manager, Service, listener, status};
+use crate::support::own_address;
 use crate::support::{Http, net, skip};
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -11,7 +12,7 @@ use std::time::Duration;
 fn sockets_are_known_by_name_whatever_their_order_and_replace_the_configured_addresses() {
     let manager = Manager::new();
     let ((first, a), (second, b), (rpc, _)) = (listener(), listener(), listener());
-    let configured = free_address();
+    let configured = own_address();
     let dns = UdpSocket::bind("127.0.0.1:0").unwrap();
     let (kept, address) = (dns.try_clone().unwrap(), dns.local_addr().unwrap());
     let resolver = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -55,7 +56,7 @@ fn sockets_are_known_by_name_whatever_their_order_and_replace_the_configured_add
 #[test]
 fn without_passed_sockets_it_binds_its_own() {
     let manager = Manager::new();
-    let configured = free_address();
+    let configured = own_address();
     let mut daemon = manager.start(Service { args: manager.alone(configured), ..Service::default() });
     manager.messages_until(|message| message == "READY=1");
     let listening = status(configured).node.listening;
@@ -88,7 +89,7 @@ fn a_host_without_an_ipv4_address_is_reached_although_its_socket_unit_listens_on
     let (http, address) = listener();
     let rpc = TcpListener::bind("0.0.0.0:0").unwrap();
     let port = rpc.local_addr().unwrap().port();
-    let mut args = manager.alone(free_address());
+    let mut args = manager.alone(own_address());
     args.extend(["--rpc".to_owned(), format!("0.0.0.0:{port}"), "--set".to_owned(), "cluster.form=init".to_owned()]);
     let sockets = vec![("http", http.into()), ("rpc", rpc.into())];
     let only_address = Some("2001:db8::1/128");
@@ -111,7 +112,7 @@ fn a_socket_with_an_unknown_name_or_of_the_wrong_kind_ends_the_start_with_a_reas
         ("konsul-http.socket", listener().0.into(), "set FileDescriptorName= in its unit"),
         ("http", udp(), "is a UDP socket, but has to be a listening TCP socket"),
     ] {
-        let args = manager.alone(free_address());
+        let args = manager.alone(own_address());
         let mut daemon = manager.start(Service { args, sockets: vec![(name, socket)], ..Service::default() });
         assert_eq!(daemon.ended().code(), Some(1));
         assert!(daemon.log_text().contains(reason), "{}", daemon.log_text());

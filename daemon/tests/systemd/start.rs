@@ -1,6 +1,7 @@
 //! A daemon that is started manually, with an unusual pipe, directory or signal.
 
-use crate::launch::{Manager, Service, free_address};
+use crate::launch::{Manager, Service};
+use crate::support::own_address;
 use crate::support::{Http, wait_until};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::process::Signal;
@@ -27,7 +28,7 @@ fn tree(dir: &Path) -> Vec<PathBuf> {
 #[test]
 fn whatever_a_node_writes_is_its_users_alone_also_where_the_shell_would_share_it() {
     let manager = Manager::new();
-    let http = free_address();
+    let http = own_address();
     let mut daemon = manager.start(Service { args: manager.alone(http), umask: Some("000"), ..Service::default() });
     manager.messages_until(|message| message == "READY=1");
     let mode = |path: &PathBuf| fs::metadata(path).unwrap().permissions().mode() & 0o777;
@@ -61,7 +62,7 @@ fn a_hangup_while_the_configuration_is_read_has_it_read_again_and_ends_nothing()
     let manager = Manager::new();
     let pipe = manager.path("konsul.toml");
     assert!(Command::new("mkfifo").arg(&pipe).status().unwrap().success());
-    let http = free_address();
+    let http = own_address();
     let args = [manager.alone(http), vec!["--config".to_owned(), pipe.display().to_string()]].concat();
     let mut daemon = manager.start(Service { args, ..Service::default() });
     // This call returns when the daemon has opened the pipe. The daemon then waits for the content.

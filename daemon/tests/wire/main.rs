@@ -10,7 +10,7 @@ mod exceptions;
 mod matching;
 mod replay;
 #[allow(dead_code, unused_imports, clippy::explicit_write, reason = "shared with tests that use the rest of it")]
-#[path = "../cluster/support/mod.rs"]
+#[path = "../support/mod.rs"]
 mod support;
 mod unrecorded;
 
@@ -18,7 +18,7 @@ use client::Address;
 use exceptions::Exception;
 use replay::Replay;
 use serde_json::Value;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use support::Cluster;
@@ -45,7 +45,7 @@ struct Node {
 }
 
 impl Node {
-    /// Starts a cluster of one node on a free port.
+    /// Starts a cluster of one node.
     fn start() -> Node {
         Node::start_with(&[])
     }
@@ -53,9 +53,7 @@ impl Node {
     /// Starts a cluster of one with these settings.
     fn start_with(settings: &[&str]) -> Node {
         let data = tempfile::tempdir().expect("make a temporary directory");
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("bind a free port");
-        let address = Address(free.local_addr().expect("a bound socket has an address"));
-        drop(free);
+        let address = Address(support::own_address());
         let mut command = command(data.path(), address.0);
         for setting in settings {
             command.args(["--set", setting]);

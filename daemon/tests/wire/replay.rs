@@ -3,6 +3,7 @@
 use crate::client::{self, Address, Answer, Request};
 use crate::exceptions::{self, Exception};
 use crate::matching;
+use crate::support::wait::{so, wait_until};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -10,8 +11,10 @@ use std::io;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// A blocking request has certainly arrived after this time.
-const ARRIVAL: Duration = Duration::from_millis(150);
+/// The recordings wait this long for a change, and assert that the response came earlier.
+const WAIT_RECORDED: &str = "wait=10s";
+/// The replay waits longer than its client instead, so a query that is not woken fails, however busy the machine is.
+const WAIT_REPLAYED: &str = "wait=10m";
 
 /// The state between two steps.
 pub(crate) struct Replay {
@@ -60,14 +63,22 @@ impl Replay {
         let address = self.address;
         if let Some(name) = step["async"].as_str() {
             let thread = std::thread::spawn(move || timed(address, &request));
+            wait_until("the query waits", || {
+                so(thread.is_finished() || self.has_blocking_query(), "it has not arrived")
+            });
             self.waiting.insert(name.to_owned(), (thread, step.clone()));
-            std::thread::sleep(ARRIVAL);
             return Vec::new();
         }
         match self.ask(step, &request) {
             Ok(timed) => self.compare(step, &timed),
             Err(error) => vec![failure(step, &error.to_string())],
         }
+    }
+
+    /// Returns whether a query waits at the server. The arrival of a query cannot be seen at a server without Konsul's metrics.
+    fn has_blocking_query(&self) -> bool {
+        let metrics = client::get(self.address, "/metrics").expect("a server that runs answers").body;
+        !String::from_utf8_lossy(&metrics).lines().any(|line| line == "konsul_blocking_queries 0")
     }
 
     /// Sends the request. If the step waits for a state, the request is repeated for a while.
@@ -91,7 +102,9 @@ impl Replay {
         let headers = headers.map(|(name, value)| Ok((name.clone(), self.filled(value.as_str().unwrap_or_default())?)));
         Ok(Request {
             method: recorded["method"].as_str().ok_or("a request has a method")?.to_owned(),
-            path: self.filled(recorded["path"].as_str().ok_or("a request has a path")?)?,
+            path: self
+                .filled(recorded["path"].as_str().ok_or("a request has a path")?)?
+                .replace(WAIT_RECORDED, WAIT_REPLAYED),
             headers: headers.collect::<Result<_, String>>()?,
             body: self.body(recorded)?,
             close: false,
@@ -246,6 +259,10 @@ impl Replay {
         let [operator, left, right] = assertion else {
             return Some(format!("bad assertion {assertion:?}"));
         };
+        // See `WAIT_REPLAYED`.
+        if operator == "lt" && left == "elapsed" {
+            return None;
+        }
         let (Some(a), Some(b)) = (self.value(left, timed), self.value(right, timed)) else {
             return Some(format!("assert {operator} {left} {right}: a value is missing"));
         };

@@ -9,7 +9,7 @@ mod socket;
 mod systemd;
 
 pub(super) use output::limited;
-pub(super) use systemd::Units;
+pub use systemd::Units;
 
 use super::definition::{Job, Probe, Tls};
 use crate::go_format::duration;
@@ -20,18 +20,18 @@ use std::time::Duration;
 
 /// The result of a probe.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Found {
-    pub(crate) status: CheckStatus,
+pub struct Found {
+    pub status: CheckStatus,
     /// The output, for people.
-    pub(crate) output: String,
+    pub output: String,
 }
 
 impl Found {
-    pub(super) fn passing(output: impl Into<String>) -> Found {
+    pub fn passing(output: impl Into<String>) -> Found {
         Found { status: CheckStatus::Passing, output: output.into() }
     }
 
-    pub(super) fn critical(output: impl Into<String>) -> Found {
+    pub fn critical(output: impl Into<String>) -> Found {
         Found { status: CheckStatus::Critical, output: output.into() }
     }
 

@@ -23,7 +23,7 @@ const INSTANCES_MAX: usize = 3;
 
 /// A connection to the system bus that all checks of units share.
 #[derive(Debug, Default)]
-pub(crate) struct Units {
+pub struct Units {
     /// The address of another bus than the system bus, for tests.
     address: Option<String>,
     connection: Mutex<Option<Connection>>,
@@ -39,7 +39,7 @@ struct Unit {
 
 /// A unit with a subscription to its changes.
 #[derive(Debug)]
-pub(crate) struct Watched {
+pub struct Watched {
     unit: Unit,
     changes: MessageStream,
 }
@@ -48,8 +48,8 @@ pub(crate) struct Watched {
 type ListedUnit = (String, String, String, String, String, String, OwnedObjectPath, u32, String, OwnedObjectPath);
 
 impl Units {
-    #[cfg(test)]
-    pub(super) fn on_bus(address: String) -> Units {
+    /// Uses the bus at this address instead of the system bus.
+    pub fn on_bus(address: String) -> Units {
         Units { address: Some(address), connection: Mutex::default() }
     }
 
@@ -77,12 +77,12 @@ impl Units {
     }
 
     /// Returns the current state of a unit.
-    pub(crate) async fn look(&self, unit: &str) -> zbus::Result<Found> {
+    pub async fn look(&self, unit: &str) -> zbus::Result<Found> {
         self.load(unit).await?.look().await
     }
 
     /// Subscribes to the changes of a unit.
-    pub(crate) async fn watch(&self, unit: &str) -> zbus::Result<Watched> {
+    pub async fn watch(&self, unit: &str) -> zbus::Result<Watched> {
         let unit = self.load(unit).await?;
         let rule = MatchRule::builder()
             .msg_type(Type::Signal)
@@ -165,12 +165,12 @@ impl Unit {
 
 impl Watched {
     /// Returns the current state of the unit.
-    pub(crate) async fn look(&self) -> zbus::Result<Found> {
+    pub async fn look(&self) -> zbus::Result<Found> {
         self.unit.look().await
     }
 
     /// Returns when a property of the unit may have changed.
-    pub(crate) async fn changed(&mut self) -> zbus::Result<()> {
+    pub async fn changed(&mut self) -> zbus::Result<()> {
         match self.changes.next().await {
             Some(message) => message.map(drop),
             None => Err(zbus::Error::Failure("the connection to the system bus was closed".to_owned())),

@@ -3,15 +3,11 @@
 use super::*;
 use crate::checks::definition::{HttpProbe, Thresholds};
 use bytes::Bytes;
-use futures_util::StreamExt;
 use hyper::{Response, StatusCode};
 use std::collections::BTreeMap;
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
-use zbus::message::Type;
-use zbus::{Connection, MessageStream, ObjectPath, Variant};
 
 fn job(probe: Probe) -> Job {
     Job {
@@ -192,8 +188,9 @@ async fn https_needs_a_trusted_certificate_unless_verification_is_off() {
 }
 
 #[tokio::test]
-async fn tcp_passes_while_somebody_listens() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+async fn tcp_passes_while_a_server_listens() {
+    // No other test takes the closed port at this address.
+    let listener = TcpListener::bind("127.0.1.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let tcp = || job(Probe::Tcp { address: address.clone(), tls: None });
     assert_eq!(found(tcp()).await, (CheckStatus::Passing, format!("TCP connect {address}: Success")));
@@ -203,7 +200,7 @@ async fn tcp_passes_while_somebody_listens() {
 
 #[tokio::test]
 async fn udp_passes_unless_it_is_refused() {
-    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let socket = UdpSocket::bind("127.0.1.1:0").await.unwrap();
     let address = socket.local_addr().unwrap().to_string();
     let udp = || Job { timeout: Duration::from_millis(200), ..job(Probe::Udp { address: address.clone() }) };
     assert_eq!(found(udp()).await.0, CheckStatus::Passing, "a silent server");
@@ -283,117 +280,4 @@ async fn a_script_is_judged_by_its_exit_code_and_killed_when_it_takes_too_long()
     assert_eq!(found(slow).await, (CheckStatus::Critical, expected.to_owned()));
     let none = found(job(Probe::Script { args: vec!["/nonexistent".to_owned()] })).await;
     assert!(none.0 == CheckStatus::Critical && none.1.starts_with("run /nonexistent: "), "{none:?}");
-}
-
-/// A message bus for one test.
-struct Bus {
-    daemon: std::process::Child,
-    address: String,
-    _dir: tempfile::TempDir,
-}
-
-impl Bus {
-    /// Starts the bus. Returns `None` if this host has no `dbus-daemon`.
-    fn start() -> Option<Bus> {
-        let dir = tempfile::tempdir().unwrap();
-        let address = format!("unix:path={}/bus", dir.path().display());
-        let config = format!(
-            "<!DOCTYPE busconfig PUBLIC \"-//freedesktop//DTD D-BUS Bus Configuration 1.0//EN\" \
-             \"http://www.freedesktop.org/standards/dbus/1.0/busconfig.dtd\"><busconfig><listen>{address}</listen>\
-             <policy context=\"default\"><allow send_destination=\"*\"/><allow eavesdrop=\"true\"/><allow own=\"*\"/></policy></busconfig>"
-        );
-        std::fs::write(dir.path().join("bus.conf"), config).unwrap();
-        let daemon = Command::new("dbus-daemon")
-            .arg(format!("--config-file={}/bus.conf", dir.path().display()))
-            .args(["--nofork", "--print-address"])
-            .stdout(Stdio::null())
-            .spawn();
-        Some(Bus { daemon: daemon.ok()?, address, _dir: dir })
-    }
-
-    async fn connect(&self) -> Connection {
-        loop {
-            match zbus::connection::Builder::address(self.address.as_str()).build().await {
-                Ok(connection) => return connection,
-                Err(_not_yet) => tokio::time::sleep(Duration::from_millis(20)).await,
-            }
-        }
-    }
-}
-
-impl Drop for Bus {
-    fn drop(&mut self) {
-        self.daemon.kill().unwrap();
-        self.daemon.wait().unwrap();
-    }
-}
-
-/// Imitates the part of systemd that a check uses. `state` has the `ActiveState` and `SubState` of the unit, which runs no process,
-/// and the state of its instance.
-async fn systemd(connection: Connection, state: tokio::sync::watch::Receiver<[&'static str; 3]>) {
-    let mut calls = MessageStream::from(&connection);
-    while let Some(Ok(call)) = calls.next().await {
-        if call.message_type() != Type::MethodCall {
-            continue;
-        }
-        let header = call.header();
-        let method = header.member().map(ToString::to_string).unwrap_or_default();
-        match method.as_str() {
-            "LoadUnit" => {
-                let path = ObjectPath::try_from("/org/freedesktop/systemd1/unit/db").unwrap();
-                connection.reply(&header, &path).await.unwrap();
-            }
-            "Get" => {
-                let body = call.body();
-                let (_interface, name): (String, String) = body.deserialize().unwrap();
-                let value = match name.as_str() {
-                    "ActiveState" => state.borrow()[0],
-                    "LoadState" => "loaded",
-                    _sub_state => state.borrow()[1],
-                };
-                connection.reply(&header, &Variant::from(value)).await.unwrap();
-            }
-            "GetUnitProcesses" => {
-                let processes: [(&str, u32, &str); 0] = [];
-                connection.reply(&header, &(&processes[..],)).await.unwrap();
-            }
-            "ListUnitsByPatterns" => {
-                let path = ObjectPath::try_from("/").unwrap();
-                let state = state.borrow()[2];
-                let unit = ("db@15-main.service", "", "loaded", "active", state, "", &path, 0_u32, "", &path);
-                connection.reply(&header, &(&[unit][..],)).await.unwrap();
-            }
-            _subscribe => connection.reply(&header, &()).await.unwrap(),
-        }
-    }
-}
-
-#[tokio::test]
-async fn a_unit_is_looked_at_as_soon_as_systemd_reports_a_change() {
-    let Some(bus) = Bus::start() else {
-        eprintln!("skipped: dbus-daemon is not installed");
-        return;
-    };
-    let connection = bus.connect().await;
-    connection.request_name("org.freedesktop.systemd1").await.unwrap();
-    let (state, seen) = tokio::sync::watch::channel(["active", "running", ""]);
-    tokio::spawn(systemd(connection.clone(), seen));
-    let units = Units::on_bus(bus.address.clone());
-    let mut watched = units.watch("db.service").await.unwrap();
-    assert_eq!(watched.look().await.unwrap(), Found::passing("db.service: active (running)"));
-    state.send_replace(["inactive", "dead", ""]);
-    let changed: (&str, BTreeMap<&str, Variant<'_>>, Vec<&str>) =
-        ("org.freedesktop.systemd1.Unit", BTreeMap::new(), vec!["ActiveState"]);
-    let (path, properties) = ("/org/freedesktop/systemd1/unit/db", "org.freedesktop.DBus.Properties");
-    connection.emit_signal(None::<&str>, path, properties, "PropertiesChanged", &changed).await.unwrap();
-    tokio::time::timeout(Duration::from_secs(5), watched.changed()).await.expect("the change is reported").unwrap();
-    assert_eq!(watched.look().await.unwrap(), Found::critical("db.service: inactive (dead)"));
-
-    // Debian's `postgresql.service` is like this: its program has ended, and the database may or may not run under another unit.
-    let expected = "db.service: active (exited), but runs no process, so its state does not show the health of a \
-                    service; check db@15-main.service instead";
-    for (instance, status) in [("failed", CheckStatus::Critical), ("running", CheckStatus::Warning)] {
-        state.send_replace(["active", "exited", instance]);
-        assert_eq!(units.look("db.service").await.unwrap(), Found { status, output: expected.to_owned() });
-    }
 }

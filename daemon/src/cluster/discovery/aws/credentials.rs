@@ -174,9 +174,10 @@ mod tests {
 
     #[tokio::test]
     async fn without_keys_and_metadata_the_error_names_the_remedy() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        drop(listener);
+        // The port is held, and refuses connections.
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let endpoint = format!("http://{}", closed.local_addr().unwrap());
         let environment = environment(&[("AWS_EC2_METADATA_SERVICE_ENDPOINT", &endpoint)]);
         let error = keys(&environment).await.unwrap_err();
         assert!(error.to_string().contains("AWS_ACCESS_KEY_ID"), "{error}");

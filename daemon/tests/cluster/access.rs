@@ -1,0 +1,65 @@
+//! Access control, as an operator switches it on.
+
+use crate::support::{Cluster, Reply, ask, konsulctl};
+use serde_json::Value;
+use std::io::Write as _;
+
+fn done(reply: &Reply) -> Value {
+    assert_eq!(reply.status, 200, "{reply}");
+    if reply.body.is_empty() { Value::Null } else { reply.json() }
+}
+
+#[test]
+fn operators_go_from_open_to_guarded_with_three_commands() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    done(&ask(node, "", "PUT /v1/kv/app/color", "blue"));
+    let with = |token: &str, line: &str, input: &str| {
+        let mut command = std::process::Command::new(crate::support::ctl::konsulctl());
+        let server =
+            if line.starts_with("acl enable") { konsulctl::admin(node) } else { format!("http://{}", node.http) };
+        command.env("KONSUL_HTTP_ADDR", server).env("CONSUL_HTTP_TOKEN", token);
+        command.args(line.split(' ')).stdin(std::process::Stdio::piped());
+        command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+        let output = child.wait_with_output().unwrap();
+        let [out, err] = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap().trim().to_owned());
+        (output.status.code().unwrap(), out, err)
+    };
+    // Another client that asks at the same time does not get the first token.
+    let mut other = node.client();
+    let asking = std::thread::spawn(move || {
+        loop {
+            let reply = other.request("PUT", "/v1/acl/bootstrap", b"").unwrap();
+            if reply.status != 401 {
+                return reply.status;
+            }
+        }
+    });
+    // In watch mode nothing is refused, and the refusals identify a client without a token by its address.
+    let (code, root, err) = with("", "acl enable --watch", "");
+    assert_eq!(asking.join().unwrap(), 403);
+    assert_eq!((code, root.len()), (0, 36), "{err}");
+    assert_eq!(with("", "kv get app/color", "").1, "blue");
+    assert_eq!(ask(node, "", "POST /v1/cluster/join-token", "").status, 403, "it would be a right for later");
+    let (_, refusals, _) = with(&root, "acl refusals", "");
+    assert!(refusals.contains("key:read app/color") && refusals.contains("no token at 127."), "{refusals}");
+    let (_, rules, _) = with(&root, "acl refusals --as-policy", "");
+    assert!(rules.contains(r#"key_prefix "app/" { policy = "read" }"#), "{rules}");
+
+    assert_eq!(with(&root, "acl policy write app -", &rules).1, "written: app");
+    let (_, token, err) = with(&root, "acl token create --policy app", "");
+    assert_eq!(with(&root, "acl enable", "").0, 0);
+    let (code, _, why) = with("", "kv get app/color", "");
+    assert!(code == 1 && why.contains("Permission denied: this needs key:read app/color"), "{why}");
+    assert_eq!(with(&token, "kv get app/color", "").1, "blue");
+    assert_eq!(with(&token, "acl can key:read app/color", ""), (0, "yes".to_owned(), String::new()));
+    assert_eq!(with(&token, "acl can key:write app/color", "").0, 1);
+    let accessor = err.rsplit(' ').next().unwrap();
+    assert!(with(&root, "acl token list", "").1.contains(accessor));
+    assert_eq!(with(&root, &format!("acl token delete {accessor}"), "").0, 0);
+    assert!(with(&token, "kv get app/color", "").2.contains("is unknown, or it has expired"));
+    assert_eq!(with(&root, "acl disable", "").0, 0);
+    assert_eq!(with("", "kv get app/color", "").1, "blue");
+}

@@ -1,0 +1,109 @@
+//! Changes of the services and checks of an agent while no server answers.
+
+use crate::support::agents::wait_ready;
+use crate::support::agents::{agents, register};
+use crate::support::ask;
+use crate::support::wait::so;
+use crate::support::{konsulctl, wait_until};
+use serde_json::{Value, json};
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+
+#[test]
+fn changes_without_a_server_wait_and_are_made_later_with_the_rights_of_their_client() {
+    let cluster = agents(1, 1);
+    let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
+    let root = konsulctl::done(server, "acl enable --anonymous none");
+    let old = ask(agent, &root, "PUT /v1/agent/service/register", r#"{"Name":"old"}"#);
+    assert_eq!((old.status, old.header("x-konsul-pending")), (200, None), "{old}");
+    let db = r#"{"Name":"db"}"#;
+    assert_eq!(ask(agent, "", "PUT /v1/agent/service/register", db).status, 403);
+
+    server.terminate();
+    // The agent asks a server for services of other hosts, and names the id in the path.
+    let long_id = format!("PUT /v1/agent/service/deregister/{}", "-".repeat(22_000));
+    let web = json!({ "Name": "web", "Check": { "CheckID": "beat", "TTL": "1h" } }).to_string();
+    for (token, line, body) in [
+        (root.as_str(), "PUT /v1/agent/service/register", web.as_str()),
+        (root.as_str(), "PUT /v1/agent/check/pass/beat", ""),
+        // The service keeps its check.
+        (root.as_str(), "PUT /v1/agent/service/register", r#"{"Name":"web"}"#),
+        (root.as_str(), "PUT /v1/agent/service/deregister/old", ""),
+        (root.as_str(), long_id.as_str(), ""),
+        ("unknown", "PUT /v1/agent/service/register", db),
+    ] {
+        let reply = ask(agent, token, line, body);
+        assert_eq!((reply.status, reply.header("x-konsul-pending")), (200, Some("1")), "{line}: {reply}");
+    }
+    let told = konsulctl::done(agent, "services register --name cli");
+    assert_eq!(told, "not registered yet: cli; the change waits until a server answers");
+    // The agent knows that clients without a token have no rights.
+    assert_eq!(ask(agent, "", "PUT /v1/agent/service/register", db).status, 403);
+    let invalid = ask(agent, &root, "PUT /v1/agent/service/register", "{}");
+    assert_eq!(invalid.status, 400, "{invalid}");
+    let file = agent.data_dir.join("pending.json");
+    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+
+    agent.terminate();
+    agent.start();
+    wait_until("the agent has read the file", || {
+        let health = agent.get("/health/ready").map_err(|error| error.to_string())?.text();
+        so(health.contains("wait for a server: 6"), health)
+    });
+    server.start();
+    wait_until("no change waits", || so(!file.exists(), "the file still exists"));
+    let host: Value = ask(server, &root, &format!("GET /v1/catalog/node/{}", agent.name), "").json();
+    assert_eq!(host["Services"].as_object().unwrap().keys().collect::<Vec<_>>(), ["cli", "web"], "{host}");
+    let checks: Vec<Value> = ask(server, &root, "GET /v1/health/checks/web", "").json();
+    assert!(checks.len() == 1 && checks[0]["Status"] == "passing", "{checks:?}");
+    agent.wait_log(&["refused and dropped", "db"]);
+    assert!(!agent.log_text().contains(&root), "the log contains the token of a client");
+}
+
+#[test]
+fn a_server_without_a_leader_does_not_end_an_outage() {
+    let cluster = agents(3, 1);
+    let agent = &cluster.spare[0];
+    register(agent, &json!({ "Name": "web" }));
+    let read = "/v1/health/service/web?cached";
+    assert_eq!(agent.get(read).unwrap().status, 200);
+    let leader = &cluster.nodes[cluster.leader()];
+    cluster.nodes.iter().filter(|node| node.name != leader.name).for_each(|node| node.kill9());
+    wait_until("the agent knows that no server has a leader", || {
+        let (code, reasons) = agent.ready()?;
+        so(code == 503, format!("{reasons:?}"))
+    });
+    let reply = ask(agent, "", "PUT /v1/agent/service/register", r#"{"Name":"db"}"#);
+    assert_eq!((reply.status, reply.header("x-konsul-pending")), (200, Some("1")), "{reply}");
+    // While a change waits, the agent asks for a server that can make it.
+    let questions = || leader.metric("konsul_http_requests_total", "/v1/internal/agent/rights").unwrap_or(0.0);
+    let before = questions();
+    wait_until("the server has answered the agent twice", || {
+        let sent = questions() - before;
+        so(sent >= 2.0, sent.to_string())
+    });
+    let reply = agent.get(read).unwrap();
+    assert!(reply.status == 200 && reply.header("Age").is_some(), "{reply}");
+}
+
+#[test]
+fn an_agent_that_reaches_no_server_reports_it_at_once_and_names_its_servers() {
+    let cluster = agents(1, 1);
+    let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
+    // A request that waited for a server would outlast the timeout of konsulctl, which then reports another error.
+    agent.terminate();
+    agent.replace_in_config("[raft]\n", "[raft]\nhold = \"1m\"\n");
+    agent.start();
+    wait_ready(agent);
+    server.kill9();
+    wait_until("the agent knows that it reaches no server", || {
+        let (code, reasons) = agent.ready()?;
+        so(code == 503, format!("{reasons:?}"))
+    });
+    let status = konsulctl::run(agent, "cluster status");
+    let why = String::from_utf8(status.stderr).unwrap();
+    let expected = format!("No cluster leader: this host reaches none of its servers ({}:8300)", server.http.ip());
+    assert!(status.status.code() == Some(10) && why.contains(&expected), "{why}");
+    let advice = String::from_utf8(konsulctl::run(agent, "doctor").stdout).unwrap();
+    assert!(advice.contains("port 8300 of the servers") && !advice.contains("KONSUL_HTTP_TOKEN"), "{advice}");
+}

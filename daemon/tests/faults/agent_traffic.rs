@@ -1,0 +1,61 @@
+//! Measures the data that a host with an agent and many services receives from the servers.
+
+use crate::support::agents::{join, register, token_of, wait_ready, wait_status};
+use crate::support::ask;
+use crate::support::entered;
+use crate::support::wait::so;
+use crate::support::{Node, Options, net, skip, wait_until};
+use serde_json::json;
+use std::fs;
+
+const SERVICES: usize = 300;
+const CHANGES: usize = 20;
+/// Received for one changed check, with the headers of the network and the heartbeats in between.
+const CHANGE_BYTES_MAX: u64 = 2_048;
+/// Received by a restarted agent until it is ready: fifty of them need less than 100 MB.
+const RESTART_BYTES_MAX: u64 = 2_000_000;
+
+/// Returns the bytes that the host has received over the network.
+fn received(host: &Node) -> u64 {
+    let devices = fs::read_to_string(format!("/proc/{}/net/dev", host.process_id())).unwrap();
+    let counters = devices.lines().filter_map(|line| line.trim_start().split_once(':'));
+    let network = counters.filter(|(device, _)| *device != "lo");
+    network.map(|(_, counters)| counters.split_whitespace().next().unwrap().parse::<u64>().unwrap()).sum()
+}
+
+#[test]
+fn a_host_with_many_services_receives_only_changed_rows() {
+    if let Some(why) = net::missing() {
+        return skip(&why);
+    }
+    let cluster = entered(Options { nodes: 1, spare: 1, net: true, ..Options::default() });
+    let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
+    join(agent, &token_of(server));
+    for number in 0..SERVICES {
+        register(agent, &json!({ "Name": format!("service-{number}"), "Check": { "TTL": "1h", "Status": "passing" } }));
+    }
+    let before = received(agent);
+    for number in 0..CHANGES {
+        let id = format!("service:service-{number}");
+        let check = json!({ "CheckID": id, "Name": id, "ServiceID": format!("service-{number}"), "Status": "warning" });
+        let body = json!({ "Node": agent.name, "SkipNodeUpdate": true, "Check": check }).to_string();
+        let known = received(agent);
+        let reply = ask(server, "", "PUT /v1/catalog/register", &body);
+        assert_eq!(reply.status, 200, "{reply}");
+        // Otherwise one answer could contain several changes.
+        wait_until("the agent has received the change", || so(received(agent) > known, "it has received nothing"));
+    }
+    let last = format!("service:service-{}", CHANGES - 1);
+    let for_changes = received(agent) - before;
+    println!("{} bytes for each changed check", for_changes / CHANGES as u64);
+    assert!(for_changes / (CHANGES as u64) < CHANGE_BYTES_MAX, "{for_changes} bytes for {CHANGES} checks");
+    wait_status(agent, agent, &last, "warning");
+    let before = received(agent);
+    agent.kill9();
+    agent.start();
+    wait_ready(agent);
+    wait_status(agent, agent, "service:service-299", "passing");
+    let for_start = received(agent) - before;
+    println!("{for_start} bytes after a restart");
+    assert!(for_start < RESTART_BYTES_MAX, "{for_start} bytes");
+}

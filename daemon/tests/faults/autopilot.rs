@@ -1,0 +1,194 @@
+//! Autopilot on real processes. Silent voters lose their votes when that is safe, and get them back when they return. New nodes get votes
+//! when they are stable, and a member that only restarts keeps its vote.
+
+use crate::support::members::{wait_audited, wait_members};
+use crate::support::wait::so;
+use crate::support::{Cluster, Node, Options, Writers, check_writes, wait_until};
+use konsul_api::operator::{AutopilotConfiguration, AutopilotHealth, AutopilotState, RaftConfiguration};
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+const CONFIGURATION: &str = "/v1/operator/autopilot/configuration";
+
+/// Starts a cluster with long timeouts. Each leader starts to measure again how long members were silent or stable, so a busy machine must
+/// not cause
+/// a change of leader.
+fn steady(nodes: usize, spare: usize) -> Cluster {
+    Cluster::with(Options { nodes, spare, ..Options::default() })
+}
+
+fn configure(node: &Node, json: &str) {
+    let reply = node.client().request("PUT", CONFIGURATION, json.as_bytes()).unwrap();
+    assert!(reply.is_true(), "{reply}");
+}
+
+fn state(node: &Node) -> Result<AutopilotState, String> {
+    let reply = node.client().get("/v1/operator/autopilot/state").map_err(|e| e.to_string())?;
+    so(reply.status == 200, reply.to_string())?;
+    Ok(reply.json())
+}
+
+fn health(node: &Node) -> Result<(u16, AutopilotHealth), String> {
+    let reply = node.client().get("/v1/operator/autopilot/health").map_err(|e| e.to_string())?;
+    so(reply.status == 200 || reply.status == 429, reply.to_string())?;
+    Ok((reply.status, reply.json()))
+}
+
+fn raft(node: &Node) -> RaftConfiguration {
+    let reply = node.client().get("/v1/operator/raft/configuration").unwrap();
+    assert_eq!(reply.status, 200, "{reply}");
+    reply.json()
+}
+
+/// Returns all numbers of voters that were observed until only `last` are left.
+fn watch_voters(node: &Node, last: usize) -> BTreeSet<usize> {
+    let mut seen = BTreeSet::new();
+    wait_until(&format!("{last} voters are left"), || {
+        let now = node.status()?.members.iter().filter(|member| member.voter).count();
+        seen.insert(now);
+        so(now == last, format!("{now} voters"))
+    });
+    seen
+}
+
+#[test]
+fn two_of_five_that_were_off_lose_their_votes_and_are_the_same_voters_when_they_return() {
+    let cluster = steady(5, 0);
+    let leader = &cluster.nodes[cluster.leader()];
+    let after = Duration::from_secs(6);
+    configure(leader, r#"{"DeadServerThreshold":"6s"}"#);
+    let storm = Writers::start(&[leader.http], 2, "w");
+    storm.wait_progress(20);
+    let dead: Vec<&Node> = cluster.followers()[..2].iter().map(|at| &cluster.nodes[*at]).collect();
+    let service =
+        format!(r#"{{"Node":"{}","SkipNodeUpdate":true,"Service":{{"Service":"web","Port":80}}}}"#, dead[0].name);
+    assert!(leader.client().request("PUT", "/v1/catalog/register", service.as_bytes()).unwrap().is_true());
+    let ids = |node: &Node| node.status().unwrap().members.iter().map(|m| (m.id, m.name.clone())).collect::<Vec<_>>();
+    let members = ids(leader);
+    dead.iter().for_each(|node| node.kill9());
+    let died = Instant::now();
+    let seen = watch_voters(leader, 3);
+    println!("both have lost their votes {} ms after they died", died.elapsed().as_millis());
+    assert!(seen.contains(&4), "both lost their votes at once: {seen:?}");
+    // Silence is measured from the last heartbeat, which was a moment earlier on a busy machine.
+    assert!(died.elapsed() + Duration::from_secs(2) >= after, "they were not silent for long enough");
+    assert_eq!(ids(leader), members, "they are still members");
+    for node in &dead {
+        wait_audited(leader, "member.demote", &["autopilot", &node.name]);
+    }
+    // Three voters survive the loss of one more. The third of three keeps its vote, however long it is silent.
+    let third = cluster.followers().into_iter().map(|at| &cluster.nodes[at]).find(|node| node.is_running()).unwrap();
+    third.kill9();
+    storm.wait_progress(20);
+    wait_until("autopilot says why it keeps its vote", || {
+        let notes = state(leader)?.notes;
+        so(notes.iter().any(|note| note.contains(&third.name) && note.contains("stays a voter")), format!("{notes:?}"))
+    });
+    for node in dead.iter().chain([&third]) {
+        node.start();
+    }
+    cluster.wait_healthy();
+    assert_eq!(ids(leader), members, "they came back under other ids");
+    let found = leader.get("/v1/catalog/service/web").unwrap().text();
+    assert!(found.contains(&dead[0].name), "its service is gone: {found}");
+    check_writes(&cluster.nodes.iter().collect::<Vec<_>>(), "w", &storm.finish());
+    cluster.assert_digests_equal();
+}
+
+#[test]
+fn three_voters_stay_three_unless_two_are_configured_to_be_enough() {
+    let cluster = Cluster::start(3);
+    let leader = &cluster.nodes[cluster.leader()];
+    configure(leader, r#"{"DeadServerThreshold":"2s"}"#);
+    let dead = &cluster.nodes[cluster.followers()[0]];
+    dead.kill9();
+    wait_until("it is dead for long enough to be removed", || {
+        let notes = state(leader)?.notes;
+        so(notes.iter().any(|note| note.contains("2 voters are fewer than 3")), format!("{notes:?}"))
+    });
+    let (code, unwell) = health(leader).unwrap();
+    assert_eq!((code, unwell.healthy, unwell.failure_tolerance), (429, false, 0));
+    let servers = unwell.servers.unwrap();
+    let failed = servers.iter().find(|server| server.name == dead.name).unwrap();
+    assert_eq!((failed.healthy, failed.serf_status.as_str(), failed.voter), (false, "failed", true));
+    assert_eq!(leader.status().unwrap().members.len(), 3);
+    // The remaining follower also accepts both requests: it forwards them to the leader.
+    let other = cluster.running().find(|node| node.name != leader.name).unwrap();
+    assert_eq!(health(other).unwrap().0, 429);
+    configure(other, r#"{"DeadServerThreshold":"2s","MinQuorum":2}"#);
+    wait_members(&[leader, other], 2, 1);
+    assert!(leader.client().put("a", "", b"b").unwrap().is_true());
+}
+
+#[test]
+fn a_voter_that_restarts_stays_the_voter_it_was() {
+    let cluster = steady(5, 0);
+    let leader = &cluster.nodes[cluster.leader()];
+    configure(leader, r#"{"DeadServerThreshold":"10s","ServerStabilizationTime":"10s"}"#);
+    let before = raft(leader);
+    for at in cluster.followers().into_iter().take(2) {
+        cluster.nodes[at].kill9();
+        wait_until("the leader misses it", || {
+            let (code, _) = health(leader)?;
+            so(code == 429, "healthy")
+        });
+        cluster.nodes[at].start();
+        cluster.wait_healthy();
+    }
+    let after = raft(leader);
+    let votes = |raft: &RaftConfiguration| raft.servers.iter().map(|s| (s.id.clone(), s.voter)).collect::<Vec<_>>();
+    assert_eq!((votes(&after), after.index), (votes(&before), before.index), "the membership was touched");
+}
+
+#[test]
+fn a_newcomer_to_a_complete_cluster_votes_when_it_is_stable() {
+    let cluster = steady(3, 1);
+    let leader = &cluster.nodes[cluster.leader()];
+    configure(leader, r#"{"ServerStabilizationTime":"3s"}"#);
+    let storm = Writers::start(&[leader.http], 2, "w");
+    storm.wait_progress(50);
+    let fourth = &cluster.spare[0];
+    fourth.start();
+    let joined = wait_until("it is a learner", || {
+        let status = leader.status()?;
+        let member = status.members.iter().find(|member| member.name == fourth.name).ok_or("it is no member")?;
+        so(!member.voter, format!("{member:?}"))?;
+        Ok(Instant::now())
+    });
+    wait_until("autopilot says what it waits for", || {
+        let notes = state(leader)?.notes;
+        so(notes.iter().any(|note| note.contains(&fourth.name) && note.contains("of 3000 ms")), format!("{notes:?}"))
+    });
+    wait_members(&[leader, fourth], 4, 0);
+    let waited = joined.elapsed();
+    println!("it votes {} ms after it joined", waited.as_millis());
+    assert!(waited >= Duration::from_millis(2_700), "promoted after {waited:?} already");
+    let nodes: Vec<&Node> = cluster.nodes.iter().chain(&cluster.spare).collect();
+    check_writes(&nodes, "w", &storm.finish());
+}
+
+#[test]
+fn the_configuration_is_the_clusters_and_survives_leaders_and_restarts() {
+    let cluster = steady(3, 0);
+    let read = |node: &Node| -> AutopilotConfiguration { node.client().get(CONFIGURATION).unwrap().json() };
+    let follower = &cluster.nodes[cluster.followers()[0]];
+    assert_eq!(read(follower), AutopilotConfiguration::default());
+    configure(follower, r#"{"MinQuorum":3,"ServerStabilizationTime":"5s"}"#);
+    let written = read(follower);
+    assert_eq!((written.min_quorum, written.server_stabilization_time.as_str()), (3, "5s"));
+    assert!(written.create_index > 0 && written.create_index == written.modify_index);
+    let cas = |index: u64| {
+        let path = format!("{CONFIGURATION}?cas={index}");
+        follower.client().request("PUT", &path, br#"{"MinQuorum":4}"#).unwrap().text()
+    };
+    assert_eq!(cas(written.modify_index + 1), "false");
+    assert_eq!(cas(written.modify_index), "true");
+    cluster.nodes[cluster.leader()].terminate();
+    let rest: Vec<&Node> = cluster.running().collect();
+    cluster.leader_among(&rest);
+    for node in rest {
+        let now = read(node);
+        assert_eq!((now.min_quorum, now.create_index), (4, written.create_index));
+        assert!(now.modify_index > written.modify_index);
+    }
+}

@@ -1,0 +1,94 @@
+//! The cluster decides by its own records who owns the name of a host, and what its identity, address and health are.
+
+use crate::support::agents::use_token_file;
+use crate::support::agents::{agents, join, register, servers, token_of, wait_status};
+use crate::support::ask;
+use crate::support::wait::so;
+use crate::support::{Node, konsulctl, wait_until};
+use serde_json::{Value, json};
+
+/// An address of no host in these tests.
+const ELSEWHERE: &str = "10.0.0.5";
+
+fn address_of(server: &Node, host: &str) -> Value {
+    server.get(&format!("/v1/catalog/node/{host}")).unwrap().json::<Value>()["Node"]["Address"].take()
+}
+
+#[test]
+fn no_client_changes_the_identity_or_the_health_of_a_living_host_of_the_cluster() {
+    let cluster = agents(1, 1);
+    let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
+    for host in [server, agent] {
+        wait_status(server, host, "serfHealth", "passing");
+        register(host, &json!({ "Name": "db" }));
+        let name = &host.name;
+        let address = address_of(server, name);
+        let serf = json!({ "Node": name, "CheckID": "serfHealth", "Name": "x", "Status": "critical" });
+        let node = json!({ "Node": name, "Address": ELSEWHERE });
+        let with_check = json!({ "Node": name, "Address": ELSEWHERE, "Check": serf });
+        for (line, body, expected) in [
+            ("PUT /v1/catalog/register", with_check, 409),
+            ("PUT /v1/txn", json!([{ "Check": { "Verb": "set", "Check": serf } }]), 409),
+            ("PUT /v1/txn", json!([{ "Check": { "Verb": "delete", "Check": serf } }]), 409),
+            ("PUT /v1/catalog/deregister", json!({ "Node": name, "CheckID": "serfHealth" }), 409),
+            ("PUT /v1/catalog/deregister", json!({ "Node": name }), 409),
+            // The address is ignored.
+            ("PUT /v1/catalog/register", node.clone(), 200),
+            ("PUT /v1/txn", json!([{ "Node": { "Verb": "set", "Node": node } }]), 200),
+        ] {
+            let reply = ask(server, "", line, &body.to_string());
+            assert_eq!(reply.status, expected, "{line} {body}: {reply}");
+            assert_eq!(address_of(server, name), address, "{line} {body}");
+        }
+    }
+    assert_eq!(server.get("/v1/health/service/db?passing").unwrap().json::<Vec<Value>>().len(), 2);
+
+    // `consul force-leave` is for hosts that are gone, whichever host is asked.
+    let root = konsulctl::done(server, "acl enable --anonymous none");
+    for asked in [server, agent] {
+        let reply = ask(asked, &root, &format!("PUT /v1/agent/force-leave/{}", agent.name), "");
+        assert!(reply.status == 500 && reply.text().contains("is alive"), "{}: {reply}", asked.name);
+    }
+    assert!(agent.is_running());
+}
+
+#[test]
+fn a_token_for_agents_takes_over_no_host_of_clients() {
+    let cluster = servers(1, 1);
+    let [server, host] = [&cluster.nodes[0], &cluster.spare[0]];
+    let service = json!({ "Node": host.name, "Address": ELSEWHERE, "Service": { "Service": "payments" } });
+    assert_eq!(ask(server, "", "PUT /v1/catalog/register", &service.to_string()).status, 200);
+    let token = token_of(server);
+    host.start();
+    host.wait_waiting();
+    let join = || ask(host, "", "POST /v1/cluster/join", &json!({ "token": token }).to_string());
+    let refused = join();
+    assert!(refused.status == 409 && refused.text().contains("konsulctl nodes remove"), "{refused}");
+    assert_eq!(address_of(server, &host.name), ELSEWHERE);
+    assert_eq!(konsulctl::done(server, &format!("nodes remove {}", host.name)), format!("removed: {}", host.name));
+    assert_eq!(join().status, 200);
+    wait_status(server, host, "serfHealth", "passing");
+    assert_ne!(address_of(server, &host.name), ELSEWHERE);
+}
+
+#[test]
+fn a_second_host_with_the_name_of_an_agent_does_not_take_over_while_that_one_restarts() {
+    let cluster = servers(1, 2);
+    let [server, first, second] = [&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]];
+    let token = token_of(server);
+    join(first, &token);
+    register(first, &json!({ "Name": "db" }));
+    second.replace_in_config(&format!("name = \"{}\"", second.name), &format!("name = \"{}\"", first.name));
+    use_token_file(second, &token, &cluster.dir.join("token"));
+    second.start();
+    server.wait_log(&["a second host with the name of an agent wants to join"]);
+    first.kill9();
+    wait_status(server, first, "serfHealth", "critical");
+    second.wait_log(&["may be restarting"]);
+    first.start();
+    wait_status(server, first, "serfHealth", "passing");
+    wait_until("the first host has its service", || {
+        let found: Vec<Value> = server.get("/v1/health/service/db?passing").unwrap().json();
+        so(found.len() == 1, format!("{found:?}"))
+    });
+}

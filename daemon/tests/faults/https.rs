@@ -1,0 +1,129 @@
+//! The API over TLS: accepted certificates and clients. Renewing the certificate fails no request.
+
+use crate::old_tls::tls_1_1_hello;
+use crate::support::cluster::Entry;
+use crate::support::ctl::konsulctl as program;
+use crate::support::konsulctl;
+use crate::support::own_address;
+use crate::support::wait::so;
+use crate::support::{Cluster, Options, wait_until};
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// A node that has formed its own cluster, with its HTTPS port.
+struct Served {
+    cluster: Cluster,
+    https: SocketAddr,
+    /// The file with the exported authority.
+    ca: PathBuf,
+}
+
+fn serve(cluster: &str) -> Served {
+    serve_with(cluster, "")
+}
+
+/// Starts a node with these lines in the section `https`.
+fn serve_with(cluster: &str, https: &str) -> Served {
+    let address = own_address();
+    let lines = format!("form = \"init\"\n{cluster}\n[https]\nlisten = [\"{address}\"]\n{https}\n");
+    let cluster = Cluster::prepare(Options { nodes: 1, entry: Entry::Own(lines), ..Options::default() });
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_waiting();
+    konsulctl::enter(&cluster.nodes);
+    cluster.wait_healthy();
+    let ca = cluster.dir.join("exported.pem");
+    std::fs::write(&ca, konsulctl::done(&cluster.nodes[0], "ca export")).unwrap();
+    Served { cluster, https: address, ca }
+}
+
+fn ask(server: &str, ca: Option<&Path>, line: &str) -> Output {
+    let mut command = Command::new(program());
+    command.args(["--server", server]).args(line.split(' ')).stdin(Stdio::null());
+    command.env("KONSUL_CACERT", ca.unwrap_or_else(|| Path::new("")));
+    command.output().unwrap()
+}
+
+#[test]
+fn clients_believe_the_exported_authority_by_every_name_of_the_host_and_old_versions_are_refused() {
+    let served = serve("");
+    let port = served.https.port();
+    for host in ["127.0.0.1", "localhost"] {
+        let put = ask(&format!("https://{host}:{port}"), Some(&served.ca), "kv put a b");
+        assert!(put.status.success(), "{host}: {}", String::from_utf8_lossy(&put.stderr));
+    }
+    let stranger = ask(&format!("https://127.0.0.1:{port}"), None, "kv get a");
+    let why = String::from_utf8_lossy(&stranger.stderr).into_owned();
+    assert!(!stranger.status.success() && why.contains("konsulctl ca export"), "{why}");
+    let mut old = TcpStream::connect(served.https).unwrap();
+    old.write_all(&tls_1_1_hello()).unwrap();
+    let mut answer = Vec::new();
+    old.read_to_end(&mut answer).unwrap();
+    assert!(answer.first().is_none_or(|kind| *kind == 21), "an alert, or nothing: {answer:?}");
+    // A client without TLS gets no answer.
+    let plain = ask(&format!("http://127.0.0.1:{port}"), None, "kv get a");
+    assert!(!plain.status.success());
+    drop(served.cluster);
+}
+
+#[test]
+fn a_renewed_certificate_fails_no_request() {
+    let served = serve("certificate_life = \"10s\"");
+    let server = format!("https://{}", served.https);
+    let renewals = || served.cluster.nodes[0].metric("konsul_tls_renewals_total", "result=\"ok\"").unwrap_or(0.0);
+    let before = renewals();
+    let stop = Arc::new(AtomicBool::new(false));
+    let clients: Vec<_> = (0..2)
+        .map(|number| {
+            let (server, ca, stop) = (server.clone(), served.ca.clone(), stop.clone());
+            std::thread::spawn(move || {
+                let mut asked = 0;
+                while !stop.load(Ordering::Relaxed) {
+                    let put = ask(&server, Some(&ca), &format!("kv put {number} {asked}"));
+                    assert!(put.status.success(), "{}", String::from_utf8_lossy(&put.stderr));
+                    asked += 1;
+                }
+                asked
+            })
+        })
+        .collect();
+    wait_until("the certificate was renewed", || {
+        let renewed = renewals();
+        so(renewed > before, renewed.to_string())
+    });
+    stop.store(true, Ordering::Relaxed);
+    let asked: u32 = clients.into_iter().map(|client| client.join().unwrap()).sum();
+    assert!(asked > 0, "no request");
+}
+
+/// Sends a request with Python, which uses another TLS implementation.
+fn fetch(url: &str, ca: &Path, form: &str) -> String {
+    let script = "import ssl, sys, urllib.error, urllib.request as r\n\
+        url, ca, form = sys.argv[1:]\n\
+        try: answer = r.urlopen(url, form.encode() or None, context=ssl.create_default_context(cafile=ca))\n\
+        except urllib.error.HTTPError as error: answer = error\n\
+        print(answer.status, answer.read().decode())";
+    let output = Command::new("python3").args(["-c", script, url]).arg(ca).arg(form).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn a_port_for_signed_tokens_serves_nothing_else() {
+    let address = own_address();
+    let served = serve_with("", &format!("issuer_listen = [\"{address}\"]"));
+    let node = &served.cluster.nodes[0];
+    konsulctl::done(node, "tenant create acme --issuer https://id.example.net/t/acme");
+    let secret = konsulctl::done(node, "client create web --tenant acme --audience orders");
+    let at = |path: &str, form: &str| fetch(&format!("https://{address}{path}"), &served.ca, form);
+    assert!(at("/t/acme/jwks.json", "").starts_with("200 {\"keys\""));
+    let form = format!("grant_type=client_credentials&client_id=web&client_secret={secret}");
+    assert!(at("/t/acme/token", &form).contains("access_token"));
+    for path in ["/v1/kv/a", "/v1/status/leader", "/v1/identity/tenants", "/health/live", "/metrics", "/"] {
+        assert!(at(path, "").starts_with("404"), "{path}");
+    }
+    assert!(fetch(&format!("https://{}/v1/status/leader", served.https), &served.ca, "").starts_with("200"));
+}

@@ -1,0 +1,94 @@
+//! The history of keys names the client of each change, whichever host received its request.
+
+use crate::support::agents::agents;
+use crate::support::ask;
+use crate::support::{Cluster, Node, konsulctl};
+use serde_json::{Value, json};
+
+const COLOR: &str = "GET /v1/cluster/history/app/color";
+
+fn put(host: &Node, token: &str, value: &str) {
+    let reply = ask(host, token, "PUT /v1/kv/app/color", value);
+    assert_eq!((reply.status, reply.text().as_str()), (200, "true"), "{}", host.name);
+}
+
+/// Returns the changes of a key, newest first.
+fn changes(host: &Node, token: &str) -> Vec<Value> {
+    let reply = ask(host, token, COLOR, "");
+    assert_eq!(reply.status, 200, "{reply}");
+    let history: Value = reply.json();
+    assert_eq!(history["enabled"], true, "{history}");
+    history["changes"].as_array().unwrap().clone()
+}
+
+#[test]
+fn a_change_names_the_token_the_user_or_the_host_that_received_it_and_can_be_undone() {
+    let cluster = agents(3, 1);
+    let leader = &cluster.nodes[cluster.leader()];
+    let follower = &cluster.nodes[cluster.followers()[0]];
+    let agent = &cluster.spare[0];
+    for (host, value) in [(leader, "1"), (follower, "2"), (agent, "3")] {
+        put(host, "", value);
+    }
+    let of_hosts = changes(agent, "");
+    let writers: Vec<&Value> = of_hosts.iter().map(|change| &change["writer"]).collect();
+    let expected = [agent, follower, leader].map(|host| json!({ "kind": "node", "id": host.name, "name": host.name }));
+    assert_eq!(writers, expected.iter().collect::<Vec<_>>());
+
+    let root = konsulctl::done(leader, "acl enable --anonymous none");
+    let made = ask(
+        leader,
+        &root,
+        "PUT /v1/acl/token",
+        r#"{"Description":"deploy","Policies":[{"Name":"global-management"}]}"#,
+    );
+    let made: Value = made.json();
+    put(agent, made["SecretID"].as_str().unwrap(), "4");
+    let newest = &changes(follower, &root)[0];
+    assert_eq!(newest["writer"], json!({ "kind": "token", "id": made["AccessorID"], "name": "deploy" }));
+    assert_eq!(newest["old"]["value"], "Mw==");
+    for host in [follower, agent] {
+        for line in [COLOR, "DELETE /v1/cluster/history/app/color", "DELETE /v1/cluster/history/app/?recurse"] {
+            assert_eq!(ask(host, "", line, "").status, 403, "{line} on {}", host.name);
+        }
+    }
+
+    konsulctl::done(follower, "kv undo app/color --yes");
+    assert_eq!(ask(agent, &root, "GET /v1/kv/app/color?raw", "").text(), "3");
+    assert_eq!(changes(leader, &root)[0]["writer"]["kind"], "user");
+    konsulctl::done(leader, "kv delete app/ --recurse");
+    konsulctl::done(follower, "kv undo app/ --recurse --yes");
+    assert_eq!(ask(agent, &root, "GET /v1/kv/app/color?raw", "").text(), "3");
+    konsulctl::done(leader, "acl disable");
+    cluster.assert_digests_equal();
+}
+
+#[test]
+fn a_second_undo_is_refused_and_a_new_folder_is_restored_whole() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    konsulctl::done(node, "kv put app/color blue");
+    // A client of the port is another author than an administrator, so the changes do not count as one.
+    put(node, "", "mistake");
+    konsulctl::done(node, "kv undo app/color --yes");
+    let refusal = konsulctl::failed(node, "kv undo app/color --yes");
+    assert!(refusal.contains("already put back") && refusal.contains("--to"), "{refusal}");
+    assert_eq!(konsulctl::done(node, "kv get app/color"), "blue");
+    let undo = changes(node, "")[0]["index"].clone();
+    konsulctl::done(node, &format!("kv undo app/color --yes --to {undo}"));
+    assert_eq!(konsulctl::done(node, "kv get app/color"), "mistake");
+
+    let names = ["app/color", "app/font", "app/size"];
+    names.iter().for_each(|name| drop(konsulctl::done(node, &format!("kv put {name} new"))));
+    konsulctl::done(node, "kv delete app/ --recurse");
+    let back = konsulctl::done(node, "kv undo app/ --recurse --yes");
+    assert!(back.starts_with("put back 3 keys, deleted by the change of "), "{back}");
+    assert!(konsulctl::failed(node, "kv undo app/ --recurse --yes").contains("nothing was put back"));
+
+    konsulctl::done(node, "kv forget app/ --recurse --always");
+    let why = konsulctl::failed(node, "kv forget app/size --always=false");
+    assert!(why.contains("a client excluded \"app/\""), "{why}");
+    konsulctl::done(node, "kv forget --all --always=false");
+    assert_eq!(ask(node, "", "GET /v1/cluster/history/app/?recurse", "").json::<Value>()["enabled"], true);
+    assert!(konsulctl::failed(node, "kv forget app/colour").contains("no change of app/colour"));
+}

@@ -1,0 +1,402 @@
+//! Clients record their operations and the answers while leaders are killed, paused and isolated. For each key, the history must be that of
+//! a single register. The checker itself is tested too: it must reject a history with one stale read.
+
+use crate::support::history::{Event, Op, Ret, Value, check};
+use crate::support::wait::so;
+use crate::support::workload::{PAUSE, outcome};
+use crate::support::{Cluster, Failed, Http, Options, Outcome, Reply, Timing, Writers, net, wait_until};
+use konsul_api::kv::KvEntry;
+use konsul_api::session::SessionCreated;
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+const CLIENTS: usize = 8;
+/// The search for a valid order can take exponential time, so there are many keys with short histories.
+const OPS_PER_KEY: usize = 16;
+/// Number of keys that are in use at the same time.
+const KEYS_AT_A_TIME: usize = 4;
+
+/// The state that the clients share.
+struct Shared {
+    stop: AtomicBool,
+    /// Number of operations that have begun. It determines the keys in use.
+    begun: AtomicUsize,
+    /// Each value is used only once.
+    last_value: AtomicU64,
+}
+
+impl Shared {
+    fn new() -> Arc<Shared> {
+        Arc::new(Shared { stop: AtomicBool::new(false), begun: AtomicUsize::new(0), last_value: AtomicU64::new(0) })
+    }
+
+    fn next_key(&self, rng: &mut SmallRng) -> usize {
+        let begun = self.begun.fetch_add(1, Ordering::Relaxed);
+        begun / (OPS_PER_KEY * KEYS_AT_A_TIME) * KEYS_AT_A_TIME + rng.random_range(0..KEYS_AT_A_TIME)
+    }
+
+    fn next_value(&self) -> u64 {
+        self.last_value.fetch_add(1, Ordering::Relaxed) + 1
+    }
+}
+
+/// Returns the value and the modify index in the answer to a read, or `None` if the read was refused.
+fn read(result: &Result<Reply, Failed>) -> Option<(Value, u64)> {
+    let reply = result.as_ref().ok()?;
+    match reply.status {
+        404 => Some((None, 0)),
+        200 => {
+            let entries: Vec<KvEntry> = reply.json();
+            let value = String::from_utf8(entries[0].value.clone()).unwrap().parse().unwrap();
+            Some((Some(value), entries[0].modify_index))
+        }
+        _ => None,
+    }
+}
+
+/// Creates a session without a TTL, which ends only with its host.
+fn session(nodes: &[SocketAddr]) -> String {
+    wait_until("a session", || {
+        let body = br#"{"NodeChecks":[],"LockDelay":"0s"}"#;
+        let reply = Http::new(nodes[0]).request("PUT", "/v1/session/create", body).map_err(|e| e.to_string())?;
+        so(reply.status == 200, reply.to_string())?;
+        Ok(reply.json::<SessionCreated>().id)
+    })
+}
+
+/// Runs one client: random operations through random nodes, until `stop` is set.
+fn client(nodes: &[SocketAddr], number: usize, seed: u64, shared: &Shared) -> Vec<Event> {
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let mut clients: Vec<Http> = nodes.iter().map(|node| Http::with_timeout(*node, Duration::from_secs(2))).collect();
+    let session = session(nodes);
+    let mut events = Vec::new();
+    // The last value that the client read, for compare-and-set.
+    let mut seen: Option<(usize, Value, u64)> = None;
+    while !shared.stop.load(Ordering::Relaxed) {
+        let key = shared.next_key(&mut rng);
+        let path = format!("l/{key}");
+        let client = &mut clients[rng.random_range(0..nodes.len())];
+        let invoked = Instant::now();
+        let (op, result) = match rng.random_range(0..12) {
+            0..=2 => {
+                let value = shared.next_value();
+                (Op::Put(value), client.put(&path, "", value.to_string().as_bytes()))
+            }
+            3..=4 if seen.is_some_and(|(known, _, _)| known == key) => {
+                let (_, expected, index) = seen.unwrap();
+                let new = shared.next_value();
+                let result = client.put(&path, &format!("cas={index}"), new.to_string().as_bytes());
+                (Op::Cas { expected, new }, result)
+            }
+            5 => (Op::Delete, client.request("DELETE", &format!("/v1/kv/{path}"), b"")),
+            lock @ (10 | 11) => {
+                let value = shared.next_value();
+                let (op, how) =
+                    if lock == 10 { (Op::Acquire(value), "acquire") } else { (Op::Release(value), "release") };
+                (op, client.put(&path, &format!("{how}={session}"), value.to_string().as_bytes()))
+            }
+            6..=7 => (Op::Get, client.get(&format!("/v1/kv/{path}?consistent"))),
+            _ => (Op::Get, client.get(&format!("/v1/kv/{path}"))),
+        };
+        let at = Instant::now();
+        let event = |ret: Option<Ret>| {
+            let returned = ret.map(|ret| (at, ret));
+            Event { client: number, key, op: op.clone(), invoked, returned }
+        };
+        match &op {
+            Op::Get => {
+                if let Some((value, index)) = read(&result) {
+                    seen = Some((key, value, index));
+                    events.push(event(Some(Ret::Value(value))));
+                }
+            }
+            Op::Put(_) | Op::Delete | Op::Cas { .. } | Op::Acquire(_) | Op::Release(_) => {
+                let cas = !matches!(op, Op::Put(_) | Op::Delete);
+                match (outcome(&result), &result) {
+                    (Outcome::Acknowledged, _) => {
+                        events.push(event(Some(if cas { Ret::Cas(true) } else { Ret::Done })));
+                    }
+                    (_, Ok(reply)) if cas && reply.status == 200 && reply.body == b"false" => {
+                        events.push(event(Some(Ret::Cas(false))));
+                    }
+                    // The operation was certainly not performed, so it is not part of the history.
+                    (Outcome::Refused, _) => {}
+                    (Outcome::Unknown, _) => events.push(event(None)),
+                }
+            }
+        }
+        // A stopped node refuses at once, and a pause keeps the client from using up the keys. Otherwise half of the operations follow the
+        // previous one immediately, because that reveals stale reads.
+        if result.is_err() || rng.random() {
+            std::thread::sleep(PAUSE);
+        }
+    }
+    events
+}
+
+/// Kills, pauses and, if the network can be cut, isolates one leader after the other.
+fn trouble(cluster: &Cluster, recording: &Recording) {
+    for round in 0..6 {
+        // A period without faults.
+        recording.wait_progress(300);
+        let leader = cluster.leader();
+        let others: Vec<_> = cluster.nodes.iter().enumerate().filter(|(at, _)| *at != leader).map(|(_, n)| n).collect();
+        let node = &cluster.nodes[leader];
+        match round % 3 {
+            0 => {
+                node.kill9();
+                cluster.leader_among(&others);
+                node.start();
+            }
+            1 => {
+                node.pause();
+                cluster.leader_among(&others);
+                node.resume();
+            }
+            _ => {
+                let Some(net) = &cluster.net else { continue };
+                net.isolate(&[leader + 1]);
+                cluster.leader_among(&others);
+                net.heal();
+            }
+        }
+        cluster.wait_healthy();
+    }
+}
+
+/// Running clients, whose history is checked at the end.
+pub(crate) struct Recording {
+    shared: Arc<Shared>,
+    seed: u64,
+    clients: Vec<JoinHandle<Vec<Event>>>,
+}
+
+impl Recording {
+    pub(crate) fn start(nodes: &[SocketAddr]) -> Recording {
+        let seed: u64 = rand::rng().random();
+        println!("seed {seed}");
+        let shared = Shared::new();
+        let clients = (0..CLIENTS).map(|number| {
+            let (nodes, shared) = (nodes.to_vec(), Arc::clone(&shared));
+            let seed = seed.wrapping_add(u64::try_from(number).unwrap());
+            std::thread::spawn(move || client(&nodes, number, seed, &shared))
+        });
+        let clients = clients.collect();
+        Recording { shared, seed, clients }
+    }
+
+    /// Waits until the clients have begun this many more operations.
+    pub(crate) fn wait_progress(&self, more: usize) {
+        let before = self.shared.begun.load(Ordering::Relaxed);
+        wait_until(&format!("{more} more operations"), || {
+            let now = self.shared.begun.load(Ordering::Relaxed) - before;
+            so(now >= more, format!("{now} more"))
+        });
+    }
+
+    /// Checks that the history of each key is that of a single register, and that there were at least this many operations.
+    pub(crate) fn judge(self, operations_min: usize) {
+        let seed = self.seed;
+        if let Err(why) = self.verdict(operations_min) {
+            panic!("seed {seed}: {why}");
+        }
+    }
+
+    fn verdict(mut self, operations_min: usize) -> Result<(), String> {
+        self.shared.stop.store(true, Ordering::Relaxed);
+        let clients = std::mem::take(&mut self.clients).into_iter();
+        let history: Vec<Event> = clients.flat_map(|client| client.join().unwrap()).collect();
+        let unknown = history.iter().filter(|event| event.returned.is_none()).count();
+        let keys = history.iter().map(|event| event.key).max().unwrap() + 1;
+        println!("{} operations on {keys} keys, {unknown} without an answer", history.len());
+        assert!(history.len() > operations_min, "too little was done to prove anything");
+        check(&history)
+    }
+}
+
+/// Stops the clients if a test fails, so that they do not disturb the next test.
+impl Drop for Recording {
+    fn drop(&mut self) {
+        self.shared.stop.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Requests time out early, because every operation without an answer makes the search longer.
+const IMPATIENT: &str = "hold = \"1s\"\npropose_timeout = \"1s\"";
+
+#[test]
+fn a_recorded_history_is_linearizable() {
+    let net = net::missing();
+    if let Some(why) = &net {
+        crate::support::skip(&format!("the part with partitions: {why}"));
+    }
+    let cluster = Cluster::with(Options {
+        nodes: 3,
+        raft: IMPATIENT,
+        net: net.is_none(),
+        timing: Timing::Lan,
+        ..Options::default()
+    });
+    let recording = Recording::start(&cluster.addresses());
+    trouble(&cluster, &recording);
+    recording.judge(1000);
+    cluster.assert_digests_equal();
+}
+
+/// Runs the same clients against nodes that answer every default read from their own, possibly outdated state.
+#[test]
+fn a_history_with_leader_reads_made_stale_on_purpose_is_rejected() {
+    let http = "default_consistency = \"stale\"";
+    let cluster = Cluster::with(Options { nodes: 3, raft: IMPATIENT, http, ..Options::default() });
+    let rejected = (0..5).find_map(|_| {
+        let recording = Recording::start(&cluster.addresses());
+        recording.wait_progress(2000);
+        let verdict = recording.verdict(1000);
+        // The next round uses the same keys again.
+        cluster.nodes[0].client().request("DELETE", "/v1/kv/?recurse", b"").unwrap();
+        verdict.err()
+    });
+    println!("rejected: {}", rejected.expect("stale reads passed for linearizable"));
+    cluster.assert_digests_equal();
+}
+
+/// Adds a read of a paused or lagging follower, which `?stale` allows, to a history that is otherwise linearizable.
+#[test]
+fn a_history_with_a_stale_read_is_not_taken_for_linearizable() {
+    let cluster = Cluster::start(3);
+    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let other = cluster.followers()[1];
+    let follower = &cluster.nodes[follower];
+    let writer = [&cluster.nodes[leader], &cluster.nodes[other]];
+    let mut history = Vec::new();
+    let mut record = |client: usize, op: Op, invoked: Instant, ret: Ret| {
+        history.push(Event { client, key: 0, op, invoked, returned: Some((Instant::now(), ret)) });
+    };
+    let put = |value: u64| {
+        let reply = writer[0].client().put("l/0", "", value.to_string().as_bytes()).unwrap();
+        assert!(reply.is_true(), "{reply}");
+    };
+    let get = |query: &str| read(&follower.client().get(&format!("/v1/kv/l/0{query}"))).unwrap().0;
+
+    let began = Instant::now();
+    put(1);
+    record(0, Op::Put(1), began, Ret::Done);
+    wait_until("the follower has the first value", || (get("?stale") == Some(1)).then_some(()).ok_or_else(String::new));
+    // A paused follower lags. When it continues, it receives the read and the missed entries at the same time, and sometimes answers the
+    // read first. The loop repeats until that happens.
+    for value in 2.. {
+        follower.pause();
+        let began = Instant::now();
+        put(value);
+        record(0, Op::Put(value), began, Ret::Done);
+        let mut client = follower.client();
+        let reader = std::thread::spawn(move || {
+            let began = Instant::now();
+            (began, read(&client.get("/v1/kv/l/0?stale")).unwrap().0)
+        });
+        follower.resume();
+        let (began, seen) = reader.join().unwrap();
+        record(1, Op::Get, began, Ret::Value(seen));
+        if seen != Some(value) {
+            println!("{seen:?} was read after {value} had been written");
+            break;
+        }
+        assert!(value < 40, "no stale read in {value} tries");
+    }
+    let why = check(&history).expect_err("a stale read passed for linearizable");
+    println!("rejected: {why}");
+    // Without that read, the same history is linearizable.
+    history.pop();
+    check(&history).unwrap();
+    cluster.wait_healthy();
+    cluster.assert_digests_equal();
+}
+
+/// Checks that concurrent writes of one key on all nodes get different indexes. Otherwise a client could overwrite the value of another one
+/// by a `cas` with the index of its own write.
+fn assert_writes_have_indexes_of_their_own(cluster: &Cluster) {
+    let writers = (0..12).map(|writer: usize| {
+        let mut client = Http::new(cluster.nodes[writer % 3].http);
+        std::thread::spawn(move || {
+            let mut index = |number| {
+                let set = format!(r#"[{{"KV":{{"Verb":"set","Key":"hot","Value":"dg==","Flags":{number}}}}}]"#);
+                let reply = client.request("PUT", "/v1/txn", set.as_bytes()).unwrap();
+                assert_eq!(reply.status, 200, "{reply}");
+                let answer: serde_json::Value = reply.json();
+                answer["Results"][0]["KV"]["ModifyIndex"].as_u64().unwrap()
+            };
+            (0..50).map(|n| index(writer * 50 + n)).collect::<Vec<u64>>()
+        })
+    });
+    let writers: Vec<_> = writers.collect();
+    let mut indexes: Vec<u64> = writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect();
+    indexes.sort_unstable();
+    assert!(indexes.is_sorted_by(|one, next| one < next), "two writes have one index: {indexes:?}");
+}
+
+/// After a client has read a value on one node, it never reads an older one on any node.
+#[test]
+fn reads_do_not_go_back_from_one_node_to_the_next() {
+    let cluster = Cluster::start(3);
+    let stop = Arc::new(AtomicBool::new(false));
+    let (mut writer, done) = (Http::new(cluster.nodes[cluster.leader()].http), Arc::clone(&stop));
+    let writing = std::thread::spawn(move || {
+        let (mut last, mut written) = (0u64, 0u64);
+        while !done.load(Ordering::Relaxed) {
+            last += 1;
+            match outcome(&writer.put("c", "", last.to_string().as_bytes())) {
+                Outcome::Acknowledged => written += 1,
+                Outcome::Refused => {}
+                // The write may take effect later, after a higher value. From then on, a lower value would be a correct answer.
+                Outcome::Unknown => break,
+            }
+        }
+        written
+    });
+    // More entries than the nodes apply at a time keep them at different positions of the log.
+    let storm = Writers::start(&cluster.addresses(), 2, "w");
+    let readers = (0..12).map(|number| {
+        let (nodes, stop) = (cluster.addresses(), Arc::clone(&stop));
+        std::thread::spawn(move || {
+            let mut clients: Vec<Http> = nodes.iter().map(|node| Http::new(*node)).collect();
+            let mut rng = SmallRng::seed_from_u64(number);
+            let (mut last, mut reads, mut back) = ((0, 0, ""), 0u64, Vec::new());
+            while !stop.load(Ordering::Relaxed) {
+                let node = rng.random_range(0..clients.len());
+                let query = ["", "?consistent"][rng.random_range(0..2)];
+                // A busy machine may have no leader for a moment. The test only checks reads that were answered.
+                let Some((value, _)) = read(&clients[node].get(&format!("/v1/kv/c{query}"))) else { continue };
+                let value = value.unwrap_or(0);
+                reads += 1;
+                if value < last.0 {
+                    back.push(format!("{last:?}, then {:?}", (value, node, query)));
+                }
+                last = (value, node, query);
+            }
+            (reads, back)
+        })
+    });
+    let readers: Vec<_> = readers.collect();
+    storm.wait_progress(500);
+    stop.store(true, Ordering::Relaxed);
+    let results: Vec<(u64, Vec<String>)> = readers.into_iter().map(|reader| reader.join().unwrap()).collect();
+    let written = writing.join().unwrap();
+    let reads: u64 = results.iter().map(|(reads, _)| reads).sum();
+    println!("{reads} reads of a key that was written {written} times");
+    assert!(reads > 5000 && written > 100, "too little was done to prove anything");
+    let back: Vec<&String> = results.iter().flat_map(|(_, back)| back).collect();
+    assert!(
+        back.is_empty(),
+        "{} reads went back (value, node, mode), leader {}: {back:#?}",
+        back.len(),
+        cluster.leader()
+    );
+    drop(storm.finish());
+    assert_writes_have_indexes_of_their_own(&cluster);
+    cluster.assert_digests_equal();
+}

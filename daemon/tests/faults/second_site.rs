@@ -1,0 +1,58 @@
+//! The votes move to the members of another site and back. The runbook `second-site` tests the loss of a site.
+
+use crate::support::ctl::konsulctl as program;
+use crate::support::entered;
+use crate::support::konsulctl;
+use crate::support::wait::so;
+use crate::support::workload::longest_gap;
+use crate::support::{Node, Options, Outcome, Writers, check_writes, wait_until};
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+fn voters(node: &Node) -> Result<Vec<String>, String> {
+    let members = node.status()?.members;
+    Ok(members.into_iter().filter(|member| member.voter).map(|member| member.name).collect())
+}
+
+#[test]
+fn votes_move_to_another_site_and_back_without_a_failed_write_although_the_command_is_killed() {
+    let cluster = entered(Options { nodes: 3, spare: 3, ..Options::default() });
+    let first = &cluster.nodes[0];
+    for standby in &cluster.spare {
+        standby.start();
+        standby.wait_waiting();
+        let token = konsulctl::done(first, "cluster generate-token --role learner");
+        konsulctl::done(standby, &format!("cluster join {token}"));
+    }
+    let all: Vec<&Node> = cluster.nodes.iter().chain(&cluster.spare).collect();
+    let addresses: Vec<_> = all.iter().map(|node| node.http).collect();
+    let storm = Writers::start(&addresses, 4, "w");
+    storm.wait_progress(50);
+    let from = Instant::now();
+    for site in [&cluster.spare, &cluster.nodes, &cluster.spare] {
+        let names: Vec<&str> = site.iter().map(|node| node.name.as_str()).collect();
+        let mut command = Command::new(program());
+        command.args(["--server", &konsulctl::admin(first), "cluster", "move"]).args(&names);
+        let mut killed = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        wait_until("the first of them votes", || {
+            let voters = voters(first)?;
+            so(voters.iter().any(|name| names.contains(&name.as_str())), format!("{voters:?}"))
+        });
+        killed.kill().unwrap();
+        killed.wait().unwrap();
+        konsulctl::done(first, &format!("cluster move {}", names.join(" ")));
+        assert_eq!(voters(first).unwrap(), names);
+        storm.wait_progress(50);
+    }
+    let again = konsulctl::done(first, &format!("cluster move {}", voters(first).unwrap().join(" ")));
+    assert!(again.contains("vote already"), "{again}");
+    let written = storm.finish();
+    let gap = longest_gap(&written, from, Instant::now());
+    println!("{} writes; at most {} ms between two acknowledgements", written.len(), gap.as_millis());
+    let failed: Vec<_> = written.iter().filter(|write| write.outcome != Outcome::Acknowledged).collect();
+    assert!(failed.is_empty(), "{failed:?}");
+    check_writes(&all, "w", &written);
+    let refused = konsulctl::run(first, "cluster move n1");
+    let why = String::from_utf8(refused.stderr).unwrap();
+    assert!(refused.status.code() == Some(3) && why.contains("no failure"), "{why}");
+}

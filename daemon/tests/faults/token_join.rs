@@ -1,0 +1,276 @@
+//! Clusters whose nodes joined with a token: a slow node, a node that lost its data, and a node whose address changed.
+
+use crate::support::agents::servers;
+use crate::support::cluster::Entry;
+use crate::support::entered;
+use crate::support::konsulctl;
+use crate::support::members::wait_members;
+use crate::support::net;
+use crate::support::wait::so;
+use crate::support::workload::longest_gap;
+use crate::support::{Cluster, Node, Options, Outcome, Writers, check_writes, skip, wait_until};
+use konsul_api::cluster::{ClusterStatus, Member};
+use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::process::Command;
+use std::time::Instant;
+
+fn member(status: &ClusterStatus, name: &str) -> Result<Member, String> {
+    let found = status.members.iter().find(|member| member.name == name).cloned();
+    found.ok_or_else(|| format!("{name} is no member"))
+}
+
+fn join(node: &Node, by: &Node) {
+    node.start();
+    node.wait_waiting();
+    let token = konsulctl::done(by, "cluster generate-token");
+    konsulctl::done(node, &format!("cluster join {token}"));
+}
+
+#[test]
+fn a_slow_joiner_holds_up_neither_the_cluster_nor_another_joiner() {
+    if let Some(why) = net::missing() {
+        return skip(&why);
+    }
+    // A new node gets a vote after the same leader has found it stable for a while, so a busy machine must not cause a change of leader.
+    let cluster = entered(Options { nodes: 3, spare: 2, net: true, ..Options::default() });
+    let leader = &cluster.nodes[cluster.leader()];
+    // The new node has to fetch this data, which takes minutes at its limited rate.
+    let value = vec![b'x'; 256 << 10];
+    for n in 0..48 {
+        assert!(leader.client().put(&format!("big/{n}"), "", &value).unwrap().is_true());
+    }
+    let [slow, quick] = [&cluster.spare[0], &cluster.spare[1]];
+    let storm = Writers::start(&cluster.addresses(), 4, "w");
+    storm.wait_progress(50);
+    let from = Instant::now();
+    cluster.net().slow_down(4, Some(800));
+    join(slow, leader);
+    wait_until("the slow one is on its way", || {
+        let member = member(&leader.status()?, &slow.name)?;
+        so(!member.voter && member.lag.is_some_and(|lag| lag > 0), format!("{member:?}"))
+    });
+    join(quick, leader);
+    wait_until("the quick one votes", || {
+        let member = member(&leader.status()?, &quick.name)?;
+        so(member.voter, format!("{member:?}"))
+    });
+    storm.wait_progress(200);
+    let is_slow = member(&leader.status().unwrap(), &slow.name).unwrap();
+    assert!(!is_slow.voter && is_slow.lag.is_some_and(|lag| lag > 0), "it was not slow at all: {is_slow:?}");
+    let to = Instant::now();
+    cluster.net().slow_down(4, None);
+    let all: Vec<&Node> = cluster.nodes.iter().chain(&cluster.spare).collect();
+    cluster.wait_healthy_of(&all);
+    let written = storm.finish();
+    let gap = longest_gap(&written, from, to);
+    let failed = written.iter().filter(|w| w.outcome != Outcome::Acknowledged).count();
+    println!("{} writes; at most {} ms between two acknowledgements", written.len(), gap.as_millis());
+    assert_eq!(failed, 0, "writes failed while a node joined");
+    check_writes(&all, "w", &written);
+}
+
+/// Starts a node without any configuration, and prepares another one that waits for a token.
+fn alone_and_waiting() -> Cluster {
+    let cluster =
+        Cluster::prepare(Options { nodes: 1, spare: 1, entry: Entry::Own(String::new()), ..Options::default() });
+    cluster.spare[0].replace_in_config("[cluster]\n", "[cluster]\nform = \"init\"\n");
+    cluster.nodes[0].start();
+    cluster.wait_healthy();
+    cluster
+}
+
+#[test]
+fn a_node_that_formed_a_cluster_by_itself_takes_others_in_from_its_first_token_on() {
+    let cluster = alone_and_waiting();
+    let [alone, joiner] = [&cluster.nodes[0], &cluster.spare[0]];
+    let advice = String::from_utf8(konsulctl::run(alone, "doctor").stdout).unwrap();
+    assert!(advice.contains("konsulctl cluster generate-token"), "{advice}");
+    // The node needs no port for other nodes until then, so it can start while another process uses that port.
+    let other = TcpListener::bind((alone.http.ip(), 8300)).unwrap();
+    let why = konsulctl::failed(alone, "cluster generate-token");
+    assert!(why.contains("set peer.listen"), "{why}");
+    drop(other);
+    let told = konsulctl::run(alone, "cluster generate-token");
+    let note = String::from_utf8(told.stderr).unwrap();
+    assert!(note.contains("Only new nodes on the same host") && note.contains("peer.advertise"), "{note}");
+    join(joiner, alone);
+    let both = [alone, joiner];
+    cluster.wait_healthy_of(&both);
+    assert!(alone.client().put("a", "", b"kept").unwrap().is_true());
+    // With the same command line, it is now a member of the larger cluster.
+    alone.terminate();
+    alone.start();
+    cluster.wait_healthy_of(&both);
+    cluster.assert_digests_equal();
+}
+
+#[test]
+fn a_node_that_formed_a_cluster_by_itself_joins_another_one_while_it_has_no_data() {
+    let cluster = alone_and_waiting();
+    let [alone, first] = [&cluster.nodes[0], &cluster.spare[0]];
+    first.start();
+    first.wait_waiting();
+    konsulctl::form(first);
+    let join = format!("cluster join {}", konsulctl::done(first, "cluster generate-token --role learner"));
+    assert!(alone.client().put("a", "", b"kept").unwrap().is_true());
+    let why = konsulctl::failed(alone, &join);
+    assert!(why.contains("already node 1"), "{why}");
+    assert_eq!(alone.client().request("DELETE", "/v1/kv/a", b"").unwrap().status, 200);
+    konsulctl::done(alone, &join);
+    wait_until("the first node knows it", || member(&first.status()?, &alone.name).map(drop));
+    // Every member can admit others, also if it is the last one.
+    let key = alone.data_dir.join("secrets/sealing.key");
+    wait_until("the learner can sign certificates", || so(key.exists(), "no sealing key".to_owned()));
+}
+
+#[test]
+fn a_node_that_the_leader_cannot_reach_is_not_admitted_and_hears_why() {
+    let cluster = servers(1, 1);
+    let [first, closed] = [&cluster.nodes[0], &cluster.spare[0]];
+    let address = format!("{}:8399", closed.http.ip());
+    closed.replace_in_config("[peer]\n", &format!("[peer]\nadvertise = \"{address}\"\n"));
+    closed.start();
+    closed.wait_waiting();
+    let why = konsulctl::failed(closed, &format!("cluster join {}", konsulctl::done(first, "cluster generate-token")));
+    assert!(why.contains(&address) && why.contains("open this port"), "{why}");
+    assert_eq!(first.status().unwrap().members.len(), 1);
+}
+
+#[test]
+fn a_node_that_was_alone_gets_an_authority_when_it_is_configured_to_be_joined() {
+    let cluster = alone_and_waiting();
+    let [alone, joiner] = [&cluster.nodes[0], &cluster.spare[0]];
+    assert!(alone.client().put("a", "", b"kept").unwrap().is_true());
+    assert!(!alone.data_dir.join("tls").exists(), "as earlier releases leave it");
+    alone.terminate();
+    alone.replace_in_config("[cluster]\n", "[cluster]\nform = \"init\"\n");
+    alone.start();
+    wait_until("it has a certificate of its own authority", || {
+        let certificate = alone.status()?.node.certificate;
+        so(certificate.as_ref().is_some_and(|own| own.authority.is_some()), format!("{certificate:?}"))
+    });
+    join(joiner, alone);
+    cluster.wait_healthy_of(&[alone, joiner]);
+    assert_eq!(joiner.get("/v1/kv/a?raw").unwrap().body, b"kept");
+}
+
+#[test]
+fn a_host_that_lost_its_data_returns_with_a_new_token_under_a_new_id() {
+    let cluster = entered(Options { nodes: 3, ..Options::default() });
+    let lost = &cluster.nodes[cluster.followers()[0]];
+    let others: Vec<&Node> = cluster.nodes.iter().filter(|node| node.name != lost.name).collect();
+    let storm = Writers::start(&others.iter().map(|node| node.http).collect::<Vec<_>>(), 2, "w");
+    storm.wait_progress(20);
+    let before = lost.status().unwrap().node.id;
+    let token = konsulctl::done(others[0], "cluster generate-token");
+    // While the lost node still seems to be alive, no other node can take its name.
+    let impostor = konsulctl::failed(lost, &format!("cluster join {token}"));
+    assert!(impostor.contains("already"), "{impostor}");
+    lost.kill9();
+    lost.wipe();
+    lost.start();
+    lost.wait_waiting();
+    wait_until("its name is free", || {
+        let leader = &cluster.nodes[cluster.leader_among(&others)];
+        let silent = member(&leader.status()?, &lost.name)?.last_contact_ms;
+        so(silent.is_none_or(|ms| ms > 2_000), format!("{silent:?}"))
+    });
+    konsulctl::done(lost, &format!("cluster join {token}"));
+    let status = cluster.wait_healthy();
+    let member = member(&status, &lost.name).unwrap();
+    assert!(member.id > before && member.voter, "it was {before}: {member:?}");
+    storm.wait_progress(20);
+    check_writes(&cluster.nodes.iter().collect::<Vec<_>>(), "w", &storm.finish());
+    let audit = konsulctl::done(others[0], "audit --limit 1000");
+    let told = |what: &str| audit.lines().any(|line| line.contains(what) && line.contains(&lost.name));
+    assert!(told(" join "), "{audit}");
+    cluster.assert_digests_equal();
+}
+
+#[test]
+fn a_host_with_another_address_after_its_restart_announces_it() {
+    if let Some(why) = net::missing() {
+        return skip(&why);
+    }
+    let mut cluster = entered_everywhere(3);
+    let before = cluster.wait_healthy();
+    let at = cluster.followers()[0];
+    cluster.nodes[at].terminate();
+    let to: IpAddr = net::address(100 + at);
+    cluster.net().move_host(at + 1, to);
+    cluster.nodes[at].http = SocketAddr::new(to, 8500);
+    cluster.nodes[at].start();
+    let name = cluster.nodes[at].name.clone();
+    wait_until("the others know where it is", || {
+        let leader = &cluster.nodes[cluster.leader()];
+        let member = member(&leader.status()?, &name)?;
+        so(member.rpc == format!("{to}:8300"), format!("{member:?}"))
+    });
+    let after = cluster.wait_healthy();
+    let ids = |status: &ClusterStatus| status.members.iter().map(|m| (m.id, m.voter)).collect::<Vec<_>>();
+    assert_eq!(ids(&after), ids(&before));
+    // The others use its new address, so it can become the leader.
+    let moved = format!("cluster transfer-leadership --to {name}");
+    konsulctl::done(&cluster.nodes[at], &moved);
+    wait_members(&cluster.nodes.iter().collect::<Vec<_>>(), 3, 0);
+}
+
+#[test]
+fn a_member_that_is_renamed_while_it_is_stopped_keeps_its_id_and_can_lead() {
+    let cluster = entered(Options { nodes: 3, ..Options::default() });
+    let at = cluster.followers()[0];
+    let (node, taken) = (&cluster.nodes[at], &cluster.nodes[(at + 1) % 3].name);
+    let before = node.status().unwrap().node.id;
+    let key = node.data_dir.join("secrets/sealing.key");
+    wait_until("it can sign", || so(key.exists(), "no sealing key".to_owned()));
+    node.terminate();
+    let rename = |name: &str| {
+        let mut konsuld = Command::new(env!("CARGO_BIN_EXE_konsuld"));
+        konsuld.arg("--config").arg(&node.config).args(["data", "rename", name]).output().unwrap()
+    };
+    let refused = rename(taken);
+    assert_eq!(refused.status.code(), Some(3), "{refused:?}");
+    let renamed = rename("web");
+    assert!(renamed.status.success(), "{renamed:?}");
+    node.replace_in_config(&format!("name = \"{}\"", node.name), "name = \"web\"");
+    node.start();
+    wait_until("the others know its new name", || {
+        let leader = &cluster.nodes[cluster.leader()];
+        let member = member(&leader.status()?, "web")?;
+        so(member.id == before && member.voter, format!("{member:?}"))
+    });
+    let leader = &cluster.nodes[cluster.leader()];
+    konsulctl::done(leader, "cluster transfer-leadership --to web");
+}
+
+#[test]
+fn hosts_that_all_have_other_addresses_meet_where_discovery_finds_them() {
+    let mut cluster = entered(Options { nodes: 3, ..Options::default() });
+    assert!(cluster.nodes[0].client().put("a", "", b"kept").unwrap().is_true());
+    cluster.nodes.iter().for_each(Node::terminate);
+    (0..3).for_each(|at| cluster.move_node(at, &[]));
+    let seeds: Vec<String> = cluster.nodes.iter().map(|node| format!("\"{}:8300\"", node.http.ip())).collect();
+    for node in &cluster.nodes {
+        node.replace_in_config("[cluster]\n", &format!("[discovery]\nseeds = [{}]\n[cluster]\n", seeds.join(", ")));
+        node.start();
+    }
+    cluster.wait_moved();
+    let reply = cluster.nodes[0].get("/v1/kv/a?raw&consistent").unwrap();
+    assert_eq!((reply.status, reply.body.as_slice()), (200, &b"kept"[..]));
+}
+
+/// Starts nodes with the default settings: they listen on every address, and determine at which one other nodes reach them.
+fn entered_everywhere(nodes: usize) -> Cluster {
+    let own = Entry::Own("form = \"init\"".to_owned());
+    let cluster = Cluster::prepare(Options { nodes, net: true, entry: own, ..Options::default() });
+    for node in &cluster.nodes {
+        let ip = node.http.ip();
+        node.replace_in_config(&format!("[peer]\nlisten = \"{ip}:8300\"\n"), "");
+        node.replace_in_config(&format!("listen = [\"{ip}:8500\"]"), "listen = [\"0.0.0.0:8500\"]");
+        node.start();
+        node.wait_waiting();
+    }
+    konsulctl::enter(&cluster.nodes);
+    cluster.wait_healthy();
+    cluster
+}

@@ -1,0 +1,151 @@
+//! A cluster is upgraded from the previous version to this one, rolled back and upgraded again, while clients write and read.
+
+use crate::linear::Recording;
+use crate::support::node::own_program;
+use crate::support::wait::so;
+use crate::support::workload::longest_gap;
+use crate::support::{Cluster, Node, Options, Writers, check_writes, konsulctl, wait_until};
+use konsul_api::upgrade::UpgradeStatus;
+use konsul_state::VERSION_MAX;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+/// Requests without an answer time out early, and snapshots are built frequently.
+const RAFT: &str = "hold = \"1s\"\npropose_timeout = \"1s\"\nsnapshot_entries = 500\nkeep_entries = 100";
+/// The newest cluster version that the previous program supports.
+const OLD: u32 = 4;
+
+/// Installs another program on one node after the other under load: followers first and the leader last, like scripts/rolling-upgrade.
+/// Before each node is changed, the others are healthy and clients have made progress. The history must be linearizable, no write may be
+/// lost, and the leader must hand over before it stops.
+fn roll(cluster: &Cluster, name: &str, to: &Path) {
+    // The recorded clients use the same keys each time.
+    cluster.nodes[cluster.leader()].client().request("DELETE", "/v1/kv/l/?recurse", b"").unwrap();
+    let storm = Writers::start(&cluster.addresses(), 6, name);
+    let recording = Recording::start(&cluster.addresses());
+    let calm = Instant::now();
+    storm.wait_progress(1000);
+    let began = Instant::now();
+    let last = cluster.leader();
+    for at in (0..cluster.nodes.len()).filter(|at| *at != last).chain([last]) {
+        let transfers = || cluster.nodes[at].log_text().matches("leadership was transferred").count();
+        let before = transfers();
+        exchange(&cluster.nodes[at], to, at != last);
+        assert!(at != last || transfers() > before, "{name}: writes waited for an election");
+        cluster.wait_healthy();
+        storm.wait_progress(300);
+    }
+    let ended = Instant::now();
+    recording.judge(1000);
+    let written = storm.finish();
+    check_writes(&cluster.nodes.iter().collect::<Vec<_>>(), &format!("{name}/"), &written);
+    cluster.assert_digests_equal();
+    let (gap, usual) = (longest_gap(&written, began, ended), longest_gap(&written, calm, began));
+    let (seconds, gap, usual) = ((ended - began).as_secs_f64(), gap.as_millis(), usual.as_millis());
+    println!("{name}: {seconds:.1} s, longest gap {gap} ms, {usual} ms before");
+}
+
+/// Stops the node like systemd, and starts it with the other program.
+fn exchange(node: &Node, to: &Path, rebuild: bool) {
+    node.terminate();
+    if rebuild {
+        // The node rebuilds its state from a snapshot and a log that the other program wrote.
+        fs::remove_dir_all(&node.state_dir).unwrap();
+    }
+    node.install(to);
+    node.start();
+}
+
+/// Returns the upgrade status of a node with this version. The previous version does not have this route.
+fn upgrade(node: &Node) -> UpgradeStatus {
+    let reply = node.get("/v1/cluster/upgrade").unwrap();
+    assert_eq!(reply.status, 200, "{reply}");
+    reply.json()
+}
+
+/// Waits until every node has a snapshot. Each program has written one and purged the log before it, so the state cannot be rebuilt without
+/// a snapshot.
+fn wait_snapshots(cluster: &Cluster) {
+    for node in &cluster.nodes {
+        wait_until(&format!("{} has a snapshot", node.name), || {
+            let index = node.metric("konsul_raft_snapshot_index", "")?;
+            so(index > 0.0, format!("index {index}"))
+        });
+    }
+}
+
+/// A host that lost its data restarts with the previous program. The cluster rejects it and names the version to install, with which it is
+/// admitted.
+fn too_old_to_join(cluster: &Cluster, node: &Node, before: &Path) {
+    node.terminate();
+    node.wipe();
+    node.install(before);
+    node.start();
+    node.wait_log(&["not admitted", "the cluster is at version", "install konsuld"]);
+    node.kill9();
+    node.wipe();
+    node.install(&own_program());
+    node.start();
+    cluster.wait_healthy();
+    cluster.assert_digests_equal();
+}
+
+/// After finalizing the upgrade, the previous program refuses to run with a member's data, and reports the reason.
+fn too_old_to_run(cluster: &Cluster, before: &Path, own: &Path) {
+    let node = &cluster.nodes[cluster.followers()[0]];
+    node.terminate();
+    node.install(before);
+    node.start();
+    assert_eq!(node.ended().code(), Some(5), "an older program runs in a cluster that it does not understand");
+    node.install(own);
+    node.start();
+    cluster.wait_healthy();
+}
+
+#[test]
+#[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
+fn an_upgrade_goes_forward_and_back_and_forward_under_load_and_nothing_is_lost() {
+    let before =
+        std::env::var_os("PREVIOUS_KONSULD").expect("PREVIOUS_KONSULD names the konsuld of the version before");
+    let (before, own) = (PathBuf::from(before), own_program());
+    let cluster = Cluster::prepare(Options { nodes: 3, raft: RAFT, ..Options::default() });
+    for node in &cluster.nodes {
+        node.install(&before);
+        node.start();
+    }
+    cluster.wait_healthy();
+    roll(&cluster, "on", &own);
+    let status = upgrade(&cluster.nodes[0]);
+    assert!(status.cluster_version == OLD && status.newest == VERSION_MAX && status.blocked.is_empty(), "{status:?}");
+    wait_snapshots(&cluster);
+    roll(&cluster, "back", &before);
+    wait_snapshots(&cluster);
+    let first = &cluster.nodes[cluster.followers()[0]];
+    exchange(first, &own, false);
+    cluster.wait_healthy();
+    // A host that lost its data joins again, while a node with the previous version leads.
+    first.terminate();
+    first.wipe();
+    first.start();
+    cluster.wait_healthy();
+    if VERSION_MAX > OLD {
+        // The upgrade cannot be finalized while any node runs the previous version.
+        assert_eq!(upgrade(first).blocked.len(), 2, "{:?}", upgrade(first));
+        let why = konsulctl::failed(first, "upgrade finalize");
+        assert!(why.contains("install the newer version there"), "{why}");
+    }
+    roll(&cluster, "on_again", &own);
+    konsulctl::done(first, "upgrade finalize");
+    for node in &cluster.nodes {
+        wait_until(&format!("{} is at the newest version", node.name), || {
+            let status = upgrade(node);
+            so(status.cluster_version == VERSION_MAX, format!("{status:?}"))
+        });
+    }
+    konsulctl::done(first, "cluster compare");
+    if VERSION_MAX > OLD {
+        too_old_to_run(&cluster, &before, &own);
+        too_old_to_join(&cluster, &cluster.nodes[cluster.followers()[0]], &before);
+    }
+}

@@ -1,0 +1,105 @@
+//! Clusters with agents, and the requests that tests send to them.
+
+use super::http::Reply;
+use super::node::ask;
+use super::wait::{so, wait_until};
+use super::{Cluster, Node, Options, entered, konsulctl};
+use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
+use hickory_proto::rr::{Name, RecordType};
+use serde_json::{Value, json};
+use std::fs;
+use std::net::{SocketAddr, UdpSocket};
+use std::path::Path;
+use std::time::Duration;
+
+/// Exit code of a removed host. A restart would not help.
+pub(crate) const REMOVED: Option<i32> = Some(3);
+/// The port for DNS queries.
+const DNS: u16 = 8600;
+/// The address of the instance that the tests register.
+pub(crate) const WEB: &str = "10.7.7.7";
+/// The name of the service in DNS.
+pub(crate) const NAME: &str = "web.service.consul.";
+
+/// Starts a cluster of servers, and prepares hosts that are in no cluster yet and have a port for DNS.
+pub(crate) fn servers(count: usize, hosts: usize) -> Cluster {
+    let cluster = entered(Options { nodes: count, spare: hosts, ..Options::default() });
+    for host in &cluster.spare {
+        let dns = SocketAddr::new(host.http.ip(), DNS);
+        host.replace_in_config("[http]\n", &format!("[dns]\nlisten = [\"{dns}\"]\n[http]\n"));
+    }
+    cluster
+}
+
+/// Starts a cluster of servers, and hosts that join it as agents.
+pub(crate) fn agents(count: usize, hosts: usize) -> Cluster {
+    let cluster = servers(count, hosts);
+    let token = token_of(&cluster.nodes[0]);
+    cluster.spare.iter().for_each(|host| join(host, &token));
+    cluster
+}
+
+pub(crate) fn token_of(server: &Node) -> String {
+    konsulctl::done(server, "cluster generate-token --role agent")
+}
+
+/// Starts a host, and lets it join by a request.
+pub(crate) fn join(host: &Node, token: &str) {
+    host.start();
+    host.wait_waiting();
+    done(&ask(host, "", "POST /v1/cluster/join", &json!({ "token": token }).to_string()));
+    wait_ready(host);
+}
+
+pub(crate) fn wait_ready(agent: &Node) {
+    wait_until(&format!("{} is ready", agent.name), || {
+        let (code, reasons) = agent.ready()?;
+        so(code == 200, format!("{reasons:?}"))
+    });
+}
+
+#[track_caller]
+fn done(reply: &Reply) {
+    assert_eq!(reply.status, 200, "{reply}");
+}
+
+pub(crate) fn register(host: &Node, service: &Value) {
+    done(&ask(host, "", "PUT /v1/agent/service/register", &service.to_string()));
+}
+
+/// Waits until a server lists this check of the host with this status.
+pub(crate) fn wait_status(server: &Node, host: &Node, check: &str, status: &str) {
+    wait_until(&format!("{check} of {} is {status}", host.name), || {
+        let reply = server.get(&format!("/v1/health/node/{}", host.name)).map_err(|error| error.to_string())?;
+        so(reply.status == 200, reply.to_string())?;
+        let checks: Vec<Value> = reply.json();
+        so(checks.iter().any(|row| row["CheckID"] == check && row["Status"] == status), reply.to_string())
+    });
+}
+
+/// Returns the addresses with which a host answers a DNS query.
+pub(crate) fn addresses(host: &Node, name: &str) -> Result<Vec<String>, String> {
+    let mut query = Message::new(4711, MessageType::Query, OpCode::Query);
+    query.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
+    let socket = UdpSocket::bind((host.http.ip(), 0)).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    socket.send_to(&query.to_vec().unwrap(), (host.http.ip(), DNS)).unwrap();
+    let mut reply = [0; 512];
+    let length = socket.recv(&mut reply).map_err(|error| error.to_string())?;
+    let reply = Message::from_vec(&reply[..length]).unwrap();
+    so(reply.metadata.response_code != ResponseCode::ServFail, "SERVFAIL")?;
+    Ok(reply.answers.iter().map(|record| record.data.to_string()).collect())
+}
+
+pub(crate) fn wait_addresses(host: &Node, expected: &[&str]) {
+    wait_until(&format!("{} answers {expected:?}", host.name), || {
+        let found = addresses(host, NAME)?;
+        so(found == expected, format!("{found:?}"))
+    });
+}
+
+/// Lets a host join with the token in this file.
+pub(crate) fn use_token_file(host: &Node, token: &str, file: &Path) {
+    fs::write(file, token).unwrap();
+    host.replace_in_config("[cluster]\n", &format!("[cluster]\njoin_token_file = {file:?}\n"));
+}

@@ -1,0 +1,38 @@
+//! Shared code for tests of real processes.
+
+pub(crate) mod agents;
+pub(crate) mod archives;
+pub(crate) mod certs;
+pub(crate) mod cluster;
+pub(crate) mod ctl;
+pub(crate) mod dnsmasq;
+pub(crate) mod files;
+pub(crate) mod history;
+pub(crate) mod host;
+pub(crate) mod http;
+pub(crate) mod janitor;
+pub(crate) mod konsulctl;
+pub(crate) mod members;
+pub(crate) mod mount;
+pub(crate) mod net;
+pub(crate) mod node;
+mod subnet;
+pub(crate) mod wait;
+pub(crate) mod workload;
+
+use std::io::Write;
+
+pub(crate) use cluster::{Cluster, Options, Timing};
+pub(crate) use http::{Failed, Http, Reply};
+pub(crate) use konsulctl::entered;
+pub(crate) use node::{Node, ask};
+pub(crate) use subnet::own_address;
+pub(crate) use wait::wait_until;
+pub(crate) use workload::{Outcome, Writers, check_writes};
+
+/// Prints why a test is skipped, in the form that `scripts/test` collects. Writes past the test harness, which shows only the output of
+/// failed tests. The tests of plain `cargo test` never skip.
+pub(crate) fn skip(why: &str) {
+    let test = std::thread::current().name().unwrap_or("a test").to_owned();
+    writeln!(std::io::stderr(), "SKIPPED {test}: {why}").unwrap();
+}
