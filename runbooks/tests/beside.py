@@ -4,7 +4,6 @@ import contextlib
 import json
 import os
 import pathlib
-import socket
 import subprocess
 import time
 import urllib.request
@@ -24,10 +23,8 @@ def fetched(library, function):
     return pathlib.Path(done.stdout.strip()) if done.returncode == 0 else None
 
 
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+# Below the ports that the kernel chooses. One Consul runs at a time, in the network of the test.
+CONSUL_PORTS = {"http": 24500, "server": 24300, "serf-lan": 24301, "serf-wan": -1, "dns": -1, "grpc": -1}
 
 
 class Consul:
@@ -37,10 +34,8 @@ class Consul:
     usual_address = "127.0.0.1:8500"
 
     def __init__(self, program, work):
-        self.address = f"127.0.0.1:{free_port()}"
-        ports = [f"-{name}-port={port}" for name, port in {
-            "http": self.address.split(":")[1], "server": free_port(), "serf-lan": free_port(),
-            "serf-wan": -1, "dns": -1, "grpc": -1}.items()]
+        self.address = f"127.0.0.1:{CONSUL_PORTS['http']}"
+        ports = [f"-{name}-port={port}" for name, port in CONSUL_PORTS.items()]
         self.log = work / "consul.log"
         with self.log.open("w") as log:
             self.process = subprocess.Popen([program, "agent", "-dev", "-bind=127.0.0.1", *ports], stdout=log, stderr=log)

@@ -9,19 +9,18 @@ toml_tables() {
 
 # previous_source COMMIT DIR: extracts the sources of a commit, so that its build can reuse the dependencies that were compiled for the
 # current version. This requires the same versions, optimisations and features of the dependencies. So a placeholder package requests all
-# features that the current version uses. The allocator is removed, as in the other tests. The crates of the commit are in a directory with
-# the name of the commit, because cargo identifies them by name and path, and would otherwise confuse the two versions.
+# features that the current version uses. The crates of the commit are in a directory with the name of the commit, because cargo
+# identifies them by name and path, and would otherwise confuse the two versions.
 previous_source() {
   local commit=$1 src=$2 its=$2/$1
   rm -rf "$src" && mkdir -p "$its" "$src/others/src" && git archive "$commit" | tar x -C "$its" || return
   mv "$its/Cargo.toml" "$src/was.toml" && cp Cargo.lock "$src/" && touch "$src/others/src/lib.rs" || return
-  sed --in-place '/jemalloc/d; /^#\[global_allocator\]/d' "$its/daemon/Cargo.toml" "$its/daemon/src/main.rs" || return
   {
     toml_tables -profile "$src/was.toml" | sed 's,"\(daemon\|ctl\)\([/"]\),"'"$commit"'/\1\2,g; s/^members = \[/&"others", /'
     toml_tables profile Cargo.toml
   } >"$src/Cargo.toml"
   {
     printf '[package]\nname = "others"\nedition = "2024"\n\n[dependencies]\n'
-    toml_tables workspace.dependencies Cargo.toml | grep -v '^\[\|^konsul\|jemalloc'
+    toml_tables workspace.dependencies Cargo.toml | grep -v '^\[\|^konsul'
   } >"$src/others/Cargo.toml"
 }

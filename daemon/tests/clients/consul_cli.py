@@ -7,7 +7,7 @@ import subprocess
 import time
 
 from frame import ClientTest, Debian, IssuerTest, until
-from frame.cluster import free_port
+from frame.cluster import own_port
 
 CONSUL = Debian("bullseye", "consul")
 
@@ -100,8 +100,8 @@ class WithServer(WithConsul):
 
     def server(self):
         """Starts it. Returns its first token, and how to ask it."""
-        there, ports = f"127.0.0.1:{free_port()}", {name: -1 for name in ("https", "grpc", "dns")}
-        ports |= {name: free_port() for name in ("server", "serf_lan", "serf_wan")} | {"http": int(there.split(":")[1])}
+        there, ports = f"127.0.0.1:{own_port()}", {name: -1 for name in ("https", "grpc", "dns")}
+        ports |= {name: own_port() for name in ("server", "serf_lan", "serf_wan")} | {"http": int(there.split(":")[1])}
         config = self.scratch / "consul.json"
         config.write_text(json.dumps({"ports": ports, "acl": {"enabled": True, "default_policy": "deny"}}))
         with (self.scratch / "consul.log").open("w") as log:

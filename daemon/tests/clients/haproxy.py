@@ -5,11 +5,11 @@ import socket
 import subprocess
 
 from frame import ClientTest, Debian, until
-from frame.cluster import free_port
+from frame.cluster import own_port
 
 # Includes the libraries that a host without HAProxy may lack.
 HAPROXY = Debian("bookworm", "haproxy", "liblua5.3-0", "libopentracing-c-wrapper0", "libopentracing1", "libpcre2-8-0")
-DNS_PORT = free_port()
+DNS_PORT = own_port()
 CONFIG = """
 global
   stats socket {socket} mode 600 level admin

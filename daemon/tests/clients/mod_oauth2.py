@@ -6,7 +6,7 @@ import urllib.error
 import urllib.request
 
 from frame import Debian, IssuerTest, until
-from frame.cluster import free_port
+from frame.cluster import own_port
 
 # Includes the libraries that a host without Apache may lack.
 APACHE = Debian("bookworm", "apache2-bin", "libapache2-mod-oauth2", "liboauth2-0", "liboauth2-apache0", "libapr1", "libaprutil1",
@@ -35,7 +35,7 @@ class ModOauth2(IssuerTest):
     packages = (APACHE,)
 
     def test_tokens_around_a_rotation(self):
-        address = f"127.0.0.1:{free_port()}"
+        address = f"127.0.0.1:{own_port()}"
         (self.scratch / "root").mkdir()
         (self.scratch / "root/index.html").write_text("in")
         user = "User nobody\nGroup nogroup" if os.geteuid() == 0 else ""

@@ -10,7 +10,7 @@ import urllib.error
 import urllib.request
 
 from frame import ClientTest, Debian, Pypi, until
-from frame.cluster import free_port
+from frame.cluster import own_port
 
 PATRONI = Pypi("patroni[consul]==4.1.5", "psycopg[binary]==3.3.10")
 POSTGRES = Debian("bookworm", "postgresql-15", "postgresql-client-15", "libpq5", "libicu72", "libldap-2.5-0", "libxml2")
@@ -28,7 +28,7 @@ class Member:
         self.node, self.name = node, f"pg{node.number}"
         self.data = directory / self.name
         self.log, self.config = directory / f"{self.name}.log", directory / f"{self.name}.json"
-        self.port, self.api = free_port(), f"127.0.0.1:{free_port()}"
+        self.port, self.api = own_port(), f"127.0.0.1:{own_port()}"
         self.process = None
         database = f"127.0.0.1:{self.port}"
         user = {"username": "postgres", "password": "postgres"}

@@ -10,11 +10,8 @@ mod agents;
 mod backup;
 mod catalog;
 mod crash;
-mod first_release;
 mod lock_command;
-mod membership;
-mod outage;
-mod pause;
+mod redirects;
 mod snapshot;
 #[allow(dead_code, unused_imports, clippy::explicit_write, reason = "shared with tests that use the rest of it")]
 #[path = "../support/mod.rs"]

@@ -4,10 +4,10 @@
 
 #[path = "../wire/client.rs"]
 mod client;
+#[path = "../support/port.rs"]
+mod port;
 mod recording;
 mod server;
-#[path = "../support/subnet.rs"]
-mod subnet;
 
 use hickory_proto::op::{Message, ResponseCode};
 use recording::{Over, differences, line, many, query, registrations};

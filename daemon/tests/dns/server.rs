@@ -1,8 +1,8 @@
 //! A node with a DNS server.
 
 use crate::client::{self, Address, Request};
+use crate::port::own_address;
 use crate::recording::{Over, query};
-use crate::subnet::own_address;
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};

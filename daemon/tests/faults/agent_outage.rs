@@ -92,7 +92,7 @@ fn an_agent_that_reaches_no_server_reports_it_at_once_and_names_its_servers() {
     let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
     // A request that waited for a server would outlast the timeout of konsulctl, which then reports another error.
     agent.terminate();
-    agent.replace_in_config("[raft]\n", "[raft]\nhold = \"1m\"\n");
+    agent.replace_in_config("[raft]\n", "[raft]\nhold = \"1m\"\npropose_timeout = \"1m\"\n");
     agent.start();
     wait_ready(agent);
     server.kill9();

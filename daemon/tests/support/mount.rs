@@ -50,14 +50,19 @@ fn mount_ext4(dir: &Path) {
     run("mount", &["-o", "loop", text(&dir.with_extension("img")), text(dir)]).unwrap();
 }
 
-/// Mounts the content of the disk after a power cut. It mounts a copy, because another process on the machine may have inherited the old
-/// mount, and the kernel would then reuse its failed superblock.
+/// Mounts the content of the disk after a power cut.
 pub(crate) fn mount_again(dir: &Path) {
+    mount_copy(&dir.with_extension("img"), dir);
+}
+
+/// Replaces a mount by one of a copy of its image. Another process on the machine may have inherited the old mount, and the kernel would
+/// then reuse its failed superblock for the same file.
+fn mount_copy(image: &Path, dir: &Path) {
     wait_until(&format!("{} is unmounted", dir.display()), || run("umount", &[text(dir)]));
-    let (image, copy) = (dir.with_extension("img"), dir.with_extension("copy"));
-    run("cp", &["--sparse=always", text(&image), text(&copy)]).unwrap();
-    fs::rename(&copy, &image).unwrap();
-    mount_ext4(dir);
+    let copy = image.with_extension("copy");
+    run("cp", &["--sparse=always", text(image), text(&copy)]).unwrap();
+    fs::rename(&copy, image).unwrap();
+    run("mount", &["-o", "loop", text(image), text(dir)]).unwrap();
 }
 
 /// Creates an ext4 file system of 1 GiB.
@@ -83,8 +88,7 @@ pub(crate) fn thin(dir: &Path) {
 pub(crate) fn widen(dir: &Path) {
     let below = dir.with_extension("below");
     run("mount", &["-o", "remount,size=1g", text(&below)]).unwrap();
-    wait_until(&format!("{} is unmounted", dir.display()), || run("umount", &[text(dir)]));
-    run("mount", &["-o", "loop", text(&below.join("disk")), text(dir)]).unwrap();
+    mount_copy(&below.join("disk"), dir);
 }
 
 fn device_of(dir: &Path) -> PathBuf {

@@ -1,9 +1,8 @@
 //! Loopback addresses that only one cluster uses, so that clusters run in parallel on the default ports.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
+use std::net::{IpAddr, Ipv4Addr, TcpListener};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 /// A socket on this port of the last address shows other processes that the subnet is in use.
 const CLAIM_PORT: u16 = 8299;
@@ -33,12 +32,4 @@ impl Subnet {
         let [first, second, third] = self.prefix;
         IpAddr::V4(Ipv4Addr::new(first, second, third, u8::try_from(host).unwrap()))
     }
-}
-
-/// Returns an address without a listener, which no other test and no outgoing connection uses while this process runs.
-pub(crate) fn own_address() -> SocketAddr {
-    static SUBNET: LazyLock<Subnet> = LazyLock::new(Subnet::reserve);
-    // Below the ports that the kernel chooses.
-    static NEXT_PORT: AtomicU16 = AtomicU16::new(18_000);
-    SocketAddr::new(SUBNET.address(1), NEXT_PORT.fetch_add(1, Ordering::Relaxed))
 }

@@ -32,16 +32,25 @@ def until(what, look, patience=PATIENCE_S):
     raise AssertionError(f"{what}: not within {patience} s{why}")
 
 
-def free_port():
-    """A port below those that outgoing connections use, so that none takes it before the node does."""
+# The sockets whose names claim the ports of this process.
+CLAIMS = []
+
+
+def own_port():
+    """A port that no other test and no outgoing connection takes: it is below those that the kernel chooses, and stays claimed."""
     while True:
         port = random.randrange(10000, 32000)
-        with socket.socket() as probe:
-            try:
+        claim = socket.socket(socket.AF_UNIX)
+        try:
+            claim.bind(f"\0konsul-test-port-{port}")
+            # Another program of this machine may listen there.
+            with socket.socket() as probe:
                 probe.bind(("127.0.0.1", port))
-                return port
-            except OSError:
-                continue
+        except OSError:
+            claim.close()
+            continue
+        CLAIMS.append(claim)
+        return port
 
 
 class Node:
@@ -49,9 +58,9 @@ class Node:
 
     def __init__(self, number, directory, suffix=""):
         self.number, self.name = number, f"n{number}{suffix}"
-        self.address = f"127.0.0.1:{free_port()}"
+        self.address = f"127.0.0.1:{own_port()}"
         self.url = f"http://{self.address}"
-        self.rpc = f"127.0.0.1:{free_port()}"
+        self.rpc = f"127.0.0.1:{own_port()}"
         self.config, self.log = directory / f"{self.name}.toml", directory / f"{self.name}.log"
         self.data = directory / self.name
         self.process = None

@@ -4,7 +4,7 @@ import json
 import subprocess
 import urllib.request
 
-from .cluster import free_port, until
+from .cluster import own_port, until
 from .test import ClientTest
 
 SERVICE = {
@@ -42,7 +42,7 @@ class ScraperTest(ClientTest):
         self.node.put("/v1/catalog/register", SERVICE | {"Service": SERVICE["Service"] | {"Port": port}})
         config = self.scratch / "scraper.yml"
         config.write_text(CONFIG.format(discovery=self.discovery.format(address=self.node.address, token=self.token)))
-        address = f"127.0.0.1:{free_port()}"
+        address = f"127.0.0.1:{own_port()}"
         with (self.scratch / "scraper.log").open("w") as log:
             process = subprocess.Popen(self.command(config, address), stdin=subprocess.DEVNULL, stdout=log, stderr=log,
                                        env=self.packages[0].environment(), cwd=self.scratch)

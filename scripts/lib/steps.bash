@@ -1,0 +1,209 @@
+# The steps of scripts/test, and the programs that each of them needs.
+# shellcheck shell=bash disable=SC2034
+
+# The exit code of a step that did not run.
+SKIPPED=77
+
+BUILDS="cc make"
+# Nodes of scripts/env run as other users, in a network of their own.
+STAGES="setpriv ip"
+PACKS="$BUILDS dh rpmbuild lintian rpmlint systemd-analyze"
+declare -A NEEDS=(
+  [shellcheck]=shellcheck
+  [build]=$BUILDS
+  [tidy]=$BUILDS
+  [clippy]=$BUILDS
+  [unit]=$BUILDS
+  [test]=$BUILDS
+  [plain]=$BUILDS
+  [previous]="$BUILDS git"
+  [deny]=$BUILDS
+  [advisories]="$BUILDS git"
+  [python]=virtualenv
+  [faults]="$BUILDS ip nft mkfs.ext4 python3 virtualenv age curl dnsmasq faketime dbus-daemon"
+  [demo]=$STAGES
+  [scripts]="$STAGES bats jq nft mkfs.ext4 python3 virtualenv age faketime"
+  [ui]="$STAGES npm chromium"
+  [grafana]="$STAGES python3 npm prometheus promtool amtool"
+  [runbooks]="$STAGES python3 virtualenv age curl"
+  [clients]="ip python3 virtualenv npm curl prometheus"
+  [agents]="$BUILDS ip nft"
+  [upgrade]="$BUILDS git mkfs.ext4"
+  [package]=$PACKS
+  [production]=$PACKS
+  [hosts]="$PACKS bats jq ip mkfs.ext4 python3 virtualenv age curl gpg ssh systemd-nspawn mmdebstrap runc umoci"
+  [release]="$PACKS bats jq ip python3 curl gpg zstd apt-ftparchive createrepo_c dnf cmark-gfm mandoc update-ca-certificates umoci"
+)
+NEEDS[cluster]=${NEEDS[faults]}
+# The Debian packages of the programs that have another name.
+declare -A PACKAGE_OF=(
+  [amtool]=prometheus-alertmanager
+  [apt-ftparchive]=apt-utils
+  [cc]=build-essential
+  [createrepo_c]=createrepo-c
+  [dh]=debhelper
+  [dnsmasq]=dnsmasq-base
+  [gpg]=gnupg
+  [ip]=iproute2
+  [make]=build-essential
+  [mkfs.ext4]=e2fsprogs
+  [nft]=nftables
+  [promtool]=prometheus
+  [ps]=procps
+  [rpmbuild]=rpm
+  [setpriv]=util-linux
+  [ssh]=openssh-client
+  [systemd-analyze]=systemd
+  [systemd-nspawn]=systemd-container
+  [update-ca-certificates]=ca-certificates
+)
+
+# Ends the current step, which runs in a process of its own, with the outcome "skipped".
+skip() {
+  echo "SKIPPED all: $*"
+  exit $SKIPPED
+}
+
+run_tests() { cargo test --locked --no-fail-fast "$@"; }
+
+step_fmt() { cargo fmt --all --check; }
+# Cargo selects the tests of the long tier only by name or pattern.
+step_build() { run_tests --no-run && run_tests --no-run --test '*'; }
+step_tidy() { run_tests --test tidy; }
+step_clippy() {
+  export RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint
+  cargo build --locked --all-targets && cargo build --locked --test '*'
+}
+step_plain() { cargo clippy --no-default-features --lib --bins --locked -- -D warnings; }
+step_unit() { run_tests --lib --bins --test cli --test wire --test tidy; }
+step_test() { run_tests; }
+step_faults() { run_tests --test faults --test surface --test systemd --test discovery; }
+step_cluster() { run_tests --test cluster --test faults; }
+
+# Runs a command as root in a separate network namespace, where no port is in use and packets may be filtered.
+in_own_network() {
+  if [[ $EUID -eq 0 ]]; then
+    # shellcheck disable=SC2016 # the inner shell's
+    unshare --net sh -c 'ip link set lo up && exec "$@"' sh "$@"
+  else
+    "$@"
+  fi
+}
+
+step_demo() { in_own_network scripts/demo --bin target/debug; }
+step_shellcheck() {
+  local scripts
+  mapfile -t scripts < <(grep -lrsE '^#!.*\b(ba)?sh$' scripts .ci runbooks/tests/bin packaging)
+  shellcheck --external-sources "${scripts[@]}" scripts/lib/*.bash scripts/tests/*.bats scripts/tests/*.bash packaging/tests/*.bash
+}
+step_python() {
+  local scripts typed=(scripts/bench-{agents,fleet} scripts/lib/*.py) ruff mypy
+  mapfile -t scripts < <(grep -lrs --exclude-dir=node_modules '^#!.*python3$' scripts grafana packaging runbooks daemon/tests)
+  # shellcheck source=/dev/null
+  . scripts/lib/moto.bash && ruff=$(python_environment "$PWD" ruff==0.17.8) && mypy=$(python_environment "$PWD" mypy==2.5.0) &&
+    "$ruff/bin/ruff" check --no-cache --select E4,E7,E9,F,PLE --ignore E402 "${scripts[@]}" . &&
+    MYPYPATH=scripts/lib "$mypy/bin/mypy" --cache-dir /dev/null --strict --scripts-are-modules --follow-imports silent \
+      --allow-untyped-calls "${typed[@]}"
+}
+# The environment is created before, because PyPI cannot be reached from the network namespace of bats.
+step_scripts() {
+  # shellcheck source=/dev/null
+  . scripts/lib/moto.bash && moto_environment "$PWD" >/dev/null && in_own_network bats scripts/tests
+}
+step_ui() {
+  local tests=daemon/tests/ui
+  npm --prefix $tests ci --no-audit --no-fund --ignore-scripts &&
+    $tests/node_modules/.bin/prettier --config $tests/prettier.json --no-editorconfig --check daemon/ui $tests &&
+    $tests/node_modules/.bin/tsc --project daemon/ui &&
+    in_own_network node --test $tests/page.test.mjs
+}
+step_grafana() {
+  grafana/build --check &&
+    promtool check rules --lint=all --lint-fatal grafana/alerts/*.yml &&
+    promtool check config --syntax-only grafana/prometheus.example.yml &&
+    amtool check-config grafana/alertmanager.example.yml &&
+    promtool test rules grafana/alerts/tests/*.yml &&
+    npm --prefix grafana/tests ci --no-audit --no-fund --ignore-scripts &&
+    node grafana/tests/schema.mjs grafana/dashboards/*.json &&
+    in_own_network grafana/tests/live.py
+}
+# One runbook describes the migration from Consul. If Consul cannot be fetched, that page is skipped.
+step_runbooks() {
+  # shellcheck source=/dev/null
+  . scripts/lib/moto.bash && moto_environment "$PWD" >/dev/null &&
+    . scripts/lib/consul.bash && { consul_program "$PWD" >/dev/null || true; } &&
+    in_own_network runbooks/tests/run
+}
+install_cargo_deny() {
+  ! command -v cargo-deny >/dev/null || return 0
+  echo "scripts/test: cargo-deny is missing; building it once takes two minutes"
+  # Built without optimisation, because it runs only for a second.
+  CARGO_PROFILE_DEV_DEBUG=0 CARGO_INCREMENTAL=0 cargo install cargo-deny --locked --debug
+}
+step_deny() { install_cargo_deny && cargo deny --locked check licenses bans sources; }
+step_advisories() {
+  install_cargo_deny || return
+  local said
+  said=$(timeout 60 cargo deny --locked fetch db 2>&1) ||
+    skip "the database of advisories cannot be downloaded: $(grep --max-count=1 --ignore-case error <<<"$said")"
+  cargo deny --locked check --disable-fetch advisories
+}
+
+# Both versions share the compiled dependencies in the build directory. The build includes a test, because tests need more features of the
+# dependencies. Versions of cargo before 1.91 have no build directory, and compile the dependencies again.
+step_previous() {
+  local commit before=target/previous
+  commit=$(grep --invert-match '^#' daemon/tests/previous)
+  git cat-file -e "$commit^{commit}" 2>/dev/null || skip "this clone has no commit $commit; run: git fetch --unshallow"
+  [[ $(cat $before/built 2>/dev/null) != "$commit" ]] || return 0
+  # shellcheck source=/dev/null
+  . scripts/lib/previous.bash && previous_source "$commit" $before/src &&
+    CARGO_BUILD_BUILD_DIR=$PWD/target cargo build --workspace --all-features --bin konsuld --test catalog \
+      --manifest-path $before/src/Cargo.toml --target-dir $before &&
+    echo "$commit" >$before/built
+}
+step_upgrade() {
+  step_previous &&
+    PREVIOUS_KONSULD=$PWD/target/previous/debug/konsuld run_tests --test faults -- upgraded traced one_gibibyte --ignored --nocapture
+}
+step_agents() { run_tests --test faults -- many_agents agent_upgrade --ignored --nocapture --test-threads "$(nproc)"; }
+
+# packages_twice DIRECTORY COMMAND OPTION...: runs scripts/package twice, with the command in between, and compares the packages.
+packages_twice() {
+  local once=$1 again=$1-again between=$2
+  shift 2
+  scripts/package --out "$once" "$@" &&
+    $between &&
+    scripts/package --out "$again" "$@" &&
+    diff <(cd "$once" && sha256sum ./*) <(cd "$again" && sha256sum ./*) &&
+    packaging/tests/lint "$once"
+}
+step_package() { packages_twice target/package/test true --profile test; }
+# Removes only the crates of this workspace. A complete second build would take as long as all other steps.
+forget_release() {
+  cargo clean --quiet --release --target-dir target/package --package konsuld --package konsulctl \
+    --package konsul-state --package konsul-api --package konsul-log --package konsul-replication
+}
+step_production() {
+  [[ $(nproc) -ge $PRODUCTION_CORES ]] || skip "needs $PRODUCTION_CORES cores; scripts/test production runs it on fewer"
+  packages_twice target/package/out forget_release --tuned
+}
+step_release() {
+  [[ $EUID -eq 0 ]] || skip "needs root"
+  cargo fetch --locked && in_own_network bats --timing packaging/tests/{release,arm64}.bats
+}
+# Each client runs in a separate network, and one time limit holds for all of them.
+step_clients() {
+  daemon/tests/clients/run &&
+    daemon/tests/clients/run --agent consul_cli haproxy npm_consul
+}
+step_hosts() {
+  [[ $EUID -eq 0 ]] || skip "needs root"
+  grep --quiet overlay /proc/filesystems || skip "no overlay file systems here"
+  unshare --net true 2>/dev/null || skip "no network namespaces here"
+  if [[ -z ${PACKAGES:-} ]]; then
+    export PACKAGES=$PWD/target/package/test
+    grep --quiet '^package *ok ' "$SUMMARY" || scripts/package --profile test || return
+  fi
+  bats --timing packaging/tests/{hosts,packages,agents,beside,ansible,image}.bats
+}
