@@ -70,10 +70,7 @@ step_fmt() { cargo fmt --all --check; }
 # Cargo selects the tests of the long tier only by name or pattern.
 step_build() { run_tests --no-run && run_tests --no-run --test '*'; }
 step_tidy() { run_tests --test tidy; }
-step_clippy() {
-  export RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint
-  cargo build --locked --all-targets && cargo build --locked --test '*'
-}
+step_clippy() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --lib --bins --examples --test '*'; }
 step_plain() { cargo clippy --no-default-features --lib --bins --locked -- -D warnings; }
 step_unit() { run_tests --lib --bins --test cli --test wire --test tidy; }
 step_test() { run_tests; }
