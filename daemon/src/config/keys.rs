@@ -233,7 +233,7 @@ keys! {
     CLUSTER_CERTIFICATE_LIFE: Duration = key("cluster.certificate_life", millis(10_000, 366 * 24 * 3_600_000), "\"72h\"",
         &["How long a certificate of the cluster's own authority is valid. It is renewed when a third of that time is left."]),
     CLUSTER_SEALING_KEY_FILE: Option<PathBuf> = key("cluster.sealing_key_file", Kind::Path, "\"/run/credentials/konsul.service/sealing.key\"",
-        &["File with the key that encrypts the key of the cluster's authority, the same on all voters: a line",
+        &["File with the key that encrypts the key of the cluster's authority, the same on all servers: a line",
           "`konsul-sealing-key-v1` and 64 hex digits. Default: the cluster creates it, as `secrets/sealing.key` in the data",
           "directory."]),
 
