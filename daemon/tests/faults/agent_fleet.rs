@@ -112,7 +112,7 @@ fn an_agent_that_restarts_while_the_authority_is_replaced_finds_its_servers() {
 fn a_host_that_sends_too_many_requests_takes_nothing_from_hosts_with_the_same_address() {
     let cluster = agents(1, 2);
     let [server, flooding, other] = [&cluster.nodes[0], &cluster.spare[0], &cluster.spare[1]];
-    server.replace_in_config("[http]\n", "[http]\nrate_exempt = []\nrate_per_client = 50\nrate_burst = 500\n");
+    server.replace_in_config("[http]\n", "[http]\nrate_exempt = []\nrate_per_client = 5\nrate_burst = 500\n");
     server.hang_up();
     server.wait_log(&["configuration reloaded", "http.rate_per_client"]);
     let ask = |client: &mut Http| client.get("/v1/kv/absent?consistent").unwrap();
