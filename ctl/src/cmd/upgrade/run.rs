@@ -203,20 +203,24 @@ impl<'a> Upgrade<'a> {
 
     /// Transfers leadership to another node if this one is the leader.
     async fn hand_over(&self, node: &Node) -> anyhow::Result<()> {
-        let status: Option<ClusterStatus> = self.nodes.ask(node, &["--json", "cluster", "status"]).await?.json();
-        let leader = status.and_then(|status| status.leader);
-        if leader.is_none_or(|leader| leader.name != node.name) {
-            return Ok(());
-        }
-        let others = self.turns.iter().map(|turn| &turn.node.name).filter(|other| **other != node.name);
-        for other in others {
+        let mut others = self.turns.iter().map(|turn| &turn.node.name).filter(|other| **other != node.name);
+        // A transfer that has timed out may still succeed, or end in an election.
+        while self.is_leader(node).await? {
+            let Some(other) = others.next() else {
+                return Err(self.given_up(format!("{} did not transfer leadership; it was not changed", node.name)));
+            };
             let answer = self.nodes.ask(node, &["cluster", "transfer-leadership", "--to", other]).await?;
             if answer.is_yes() {
                 return self.say("leadership", node, &answer.text());
             }
             self.context.output.note(&answer.text());
         }
-        Err(self.given_up(format!("{} did not transfer leadership; it was not changed", node.name)))
+        Ok(())
+    }
+
+    async fn is_leader(&self, node: &Node) -> anyhow::Result<bool> {
+        let status: Option<ClusterStatus> = self.nodes.ask(node, &["--json", "cluster", "status"]).await?.json();
+        Ok(status.and_then(|status| status.leader).is_some_and(|leader| leader.name == node.name))
     }
 
     async fn await_dispensable(&self, node: &Node) -> anyhow::Result<()> {
