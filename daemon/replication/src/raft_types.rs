@@ -2,13 +2,85 @@
 
 use bytes::Bytes;
 use konsul_state::Outcome;
+use openraft::{AsyncRuntime, OptionalSend};
 use std::fmt;
+use std::time::Duration;
 
 openraft::declare_raft_types!(
     /// Konsul's selection of openraft's types.
     pub TypeConfig:
-        D = Proposal, R = Outcome, Node = NodeInfo, AsyncRuntime = openraft_rt_tokio::TokioRuntime
+        D = Proposal, R = Outcome, Node = NodeInfo, AsyncRuntime = LongTimeouts<openraft_rt_tokio::TokioRuntime>
 );
+
+/// A member whose flush takes up to this time is slow, but counts as working.
+pub const FLUSH_MAX: Duration = Duration::from_secs(5);
+/// Time limit for a vote. The voter may have to finish another flush before it flushes its vote.
+pub const VOTE_TIMEOUT: Duration = FLUSH_MAX.saturating_mul(2);
+
+/// The runtime `R`, except that no timeout is shorter than [`VOTE_TIMEOUT`].
+///
+/// openraft drops a vote that arrives after the shortest election timeout, so no election ends while a flush takes longer than that. A
+/// longer election timeout would slow down every fail-over. Besides votes, it uses this function for heartbeats, pre-votes and transfers,
+/// for which `peer::client` has shorter limits, and to wait for the error of a core that has ended. Leases and election timers do not use it.
+///
+/// A late vote is safe. The voter granted it when it had no lease to respect, and has rejected earlier leaders ever since. openraft counts
+/// it only for the candidacy that asked for it.
+#[derive(Debug)]
+pub struct LongTimeouts<R>(R);
+
+impl<R: AsyncRuntime> AsyncRuntime for LongTimeouts<R> {
+    type JoinError = R::JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = R::JoinHandle<T>;
+    type Sleep = R::Sleep;
+    type Instant = R::Instant;
+    type TimeoutError = R::TimeoutError;
+    type Timeout<T, F: Future<Output = T> + OptionalSend> = R::Timeout<T, F>;
+    type ThreadLocalRng = R::ThreadLocalRng;
+    type Mpsc = R::Mpsc;
+    type Watch = R::Watch;
+    type Oneshot = R::Oneshot;
+    type Mutex<T: OptionalSend + 'static> = R::Mutex<T>;
+
+    fn timeout<T, F: Future<Output = T> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<T, F> {
+        R::timeout(duration.max(VOTE_TIMEOUT), future)
+    }
+
+    fn timeout_at<T, F: Future<Output = T> + OptionalSend>(deadline: R::Instant, future: F) -> Self::Timeout<T, F> {
+        R::timeout_at(deadline, future)
+    }
+
+    fn spawn<F>(future: F) -> Self::JoinHandle<F::Output>
+    where
+        F: Future + OptionalSend + 'static,
+        F::Output: OptionalSend + 'static,
+    {
+        R::spawn(future)
+    }
+
+    fn sleep(duration: Duration) -> R::Sleep {
+        R::sleep(duration)
+    }
+
+    fn sleep_until(deadline: R::Instant) -> R::Sleep {
+        R::sleep_until(deadline)
+    }
+
+    fn is_panic(error: &R::JoinError) -> bool {
+        R::is_panic(error)
+    }
+
+    fn thread_rng() -> R::ThreadLocalRng {
+        R::thread_rng()
+    }
+
+    fn new(threads: usize) -> Self {
+        LongTimeouts(R::new(threads))
+    }
+
+    fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
+        self.0.block_on(future)
+    }
+}
 
 /// An encoded command. It is cheap to clone: the log, the streams to the followers and the state machine share its bytes.
 #[derive(Clone, PartialEq, Eq)]

@@ -151,13 +151,15 @@ impl Cluster {
         let disks = Disks::default();
         let own = disk.clone();
         disks.set_own(move || Some(own.state()));
-        let machine = Machine::start(id, disk, self.oracle.clone(), self.mutant)
+        let machine = Machine::start(id, disk.clone(), self.oracle.clone(), self.mutant)
             .map_err(|error| format!("node {id}: {error}"))?;
-        let sender = Sender { network: self.network.clone(), id, life, disks: disks.clone() };
+        let patience = log.patience.clone();
+        let sender =
+            Sender { network: self.network.clone(), id, life, disks: disks.clone(), patience: patience.clone() };
         let raft = Raft::build(id, Arc::clone(&self.config), sender, log, machine.clone()).await;
         let raft = raft.map_err(|error| format!("node {id}: {error}"))?;
         raft.run();
-        let node = Node { raft: raft.clone(), life, votes_from: now() + LEASE, disks: disks.clone() };
+        let node = Node { raft: raft.clone(), life, votes_from: now() + LEASE, disks: disks.clone(), disk, patience };
         self.network.plug_in(id, node);
         self.oracle.see(Event::Fault(format!("node {id} starts")));
         self.lock().insert(id, Running { id, life, raft: raft.clone(), machine, disks: disks.clone() });

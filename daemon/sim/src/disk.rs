@@ -1,7 +1,7 @@
 //! The disk of one node. Writes reach it in order and after some time. A power cut loses the writes that have not reached it.
 
 use crate::mutant::Mutant;
-use crate::types::{Entry, LogId, Records, SimTypes, SnapshotMeta, Vote, now, sleep, spawn};
+use crate::types::{Entry, LogId, Patience, Records, SimTypes, SnapshotMeta, Vote, now, sleep, spawn};
 use konsul_replication::peer::DiskState;
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
@@ -67,8 +67,8 @@ struct Inner {
     snapshot: Option<(SnapshotMeta, Arc<Records>)>,
     /// How often the node was started. Earlier lives of the node can no longer write.
     life: u64,
-    /// The time at which the last write reaches the disk.
-    busy_until: Option<SimInstant>,
+    /// The beginning of the last flush, and the time at which its last write reaches the disk.
+    flush: Option<(SimInstant, SimInstant)>,
     slow: u32,
 }
 
@@ -86,7 +86,7 @@ impl Disk {
             on_disk: Content::default(),
             snapshot: None,
             life: 0,
-            busy_until: None,
+            flush: None,
             slow: 1,
         };
         Disk { inner: Arc::new(Mutex::new(inner)), mutant }
@@ -102,8 +102,8 @@ impl Disk {
         let mut inner = self.lock();
         inner.life += 1;
         inner.seen = inner.on_disk.clone();
-        inner.busy_until = None;
-        (Log { disk: self.clone(), life: inner.life }, inner.life)
+        inner.flush = None;
+        (Log { disk: self.clone(), life: inner.life, patience: Patience::default() }, inner.life)
     }
 
     /// Returns a copy of the present content.
@@ -132,6 +132,11 @@ impl Disk {
         self.lock().slow = times;
     }
 
+    /// Returns how long a flush takes.
+    pub(crate) fn flush_time(&self) -> Duration {
+        SYNC * self.lock().slow
+    }
+
     pub(crate) fn snapshot(&self) -> Option<(SnapshotMeta, Arc<Records>)> {
         self.lock().snapshot.clone()
     }
@@ -147,6 +152,7 @@ impl Disk {
 pub(crate) struct Log {
     disk: Disk,
     life: u64,
+    pub(crate) patience: Patience,
 }
 
 impl Log {
@@ -155,12 +161,18 @@ impl Log {
         if inner.life == self.life { Ok(inner) } else { Err(io::Error::other("the power is gone")) }
     }
 
-    /// Starts a write. Returns the time at which it reaches the disk.
+    /// Starts a write. Returns the time at which it reaches the disk. As in konsuld, the writes that wait share the next flush.
     fn begin(&self, late: Duration) -> io::Result<SimInstant> {
         let mut inner = self.alive()?;
-        let begin = inner.busy_until.map_or_else(now, |busy| busy.max(now()));
-        let done = begin + SYNC * inner.slow + late;
-        inner.busy_until = Some(done);
+        let (begin, done) = match inner.flush {
+            // A moment later, so that the writes stay in order.
+            Some((begin, done)) if begin > now() && late.is_zero() => (begin, done + Duration::from_nanos(1)),
+            last => {
+                let begin = last.map_or_else(now, |(_, done)| done.max(now()));
+                (begin, begin + SYNC * inner.slow + late)
+            }
+        };
+        inner.flush = Some((begin, done));
         Ok(done)
     }
 
@@ -194,7 +206,10 @@ impl RaftLogStorage<SimTypes> for Log {
         if self.disk.mutant == Mutant::ForgetsVotes {
             return Ok(());
         }
-        self.write(Write::Vote(*vote)).await
+        if self.disk.mutant == Mutant::Impatient {
+            return self.write(Write::Vote(*vote)).await;
+        }
+        self.patience.flush_vote(vote.leader_id.term, self.write(Write::Vote(*vote))).await
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<SimTypes>) -> Result<(), io::Error>

@@ -3,6 +3,7 @@
 use crate::cluster::Cluster;
 use crate::disk_rollback;
 use crate::event::Event;
+use crate::slow_disks;
 use crate::types::{now, sleep};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -23,6 +24,10 @@ pub enum Faults {
     All,
     /// Again and again the leader alone is cut off, long enough for another one to end its sessions.
     LonelyLeaders,
+    /// All of them, while flushes take up to 0.7 s.
+    AllOnSlowDisks,
+    /// Flushes take up to 2 s. The leader has to stay, and to be replaced in time when it is killed or hands over.
+    SlowDisks,
 }
 
 /// Injects and repairs faults for the given time.
@@ -38,6 +43,12 @@ pub(crate) async fn go_on(
         match faults {
             Faults::All => one(cluster, rng, transfers).await?,
             Faults::LonelyLeaders => leave_alone(cluster).await,
+            Faults::AllOnSlowDisks => {
+                let flush = slow_disks::slow_down(cluster, rng, &[100, 360, 1_000]);
+                sleep(flush * rng.random_range(0..8)).await;
+                one(cluster, rng, transfers).await?;
+            }
+            Faults::SlowDisks => slow_disks::replace_leader(cluster, rng, transfers).await,
         }
         for id in cluster.ids() {
             if cluster.node(id).is_none() && rng.random_bool(0.4) {

@@ -25,6 +25,7 @@ mod newcomers;
 mod oracle;
 mod rivals;
 mod sessions;
+mod slow_disks;
 mod token_clients;
 mod types;
 

@@ -26,6 +26,10 @@ pub enum Mutant {
     TrustsOff,
     /// Two writes of one key share a log entry.
     SharesIndexes,
+    /// A node campaigns while the previous election still waits for the disks.
+    Impatient,
+    /// A heartbeat is answered only after the flush of earlier entries.
+    HeartbeatsWait,
     /// No leader is elected after the first fault.
     NeverElects,
 }

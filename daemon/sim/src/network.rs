@@ -1,17 +1,20 @@
 //! The network between the nodes, which delays or loses messages.
 
+use crate::disk::Disk;
 use crate::machine::Raft;
 use crate::mutant::Mutant;
-use crate::types::{Records, SimTypes, Vote, now, sleep};
+use crate::types::{Patience, Records, SimTypes, Vote, now, sleep};
 use konsul_replication::peer::{DiskState, Disks};
-use konsul_replication::raft_types::NodeInfo;
+use konsul_replication::raft::slow_flush;
+use konsul_replication::raft_types::{FLUSH_MAX, NodeInfo, VOTE_TIMEOUT};
 use openraft::OptionalSend;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
-use openraft_rt_sim::SimInstant;
+use openraft_rt::AsyncRuntime as _;
+use openraft_rt_sim::{SimInstant, SimRuntime};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,6 +38,8 @@ pub(crate) struct Node {
     pub(crate) votes_from: SimInstant,
     /// The node's memory of the disks of all nodes.
     pub(crate) disks: Disks,
+    pub(crate) disk: Disk,
+    pub(crate) patience: Patience,
 }
 
 impl Node {
@@ -60,8 +65,7 @@ struct Inner {
 #[derive(Clone)]
 pub(crate) struct Network {
     inner: Arc<Mutex<Inner>>,
-    /// Whether nodes compare their disks. [`Mutant::ForgetsDisks`] disables it.
-    compares_disks: bool,
+    mutant: Mutant,
 }
 
 impl Network {
@@ -74,7 +78,7 @@ impl Network {
             lost: 0,
             greeted: BTreeSet::new(),
         };
-        Network { inner: Arc::new(Mutex::new(inner)), compares_disks: mutant != Mutant::ForgetsDisks }
+        Network { inner: Arc::new(Mutex::new(inner)), mutant }
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -156,7 +160,7 @@ impl Network {
         sleep(there).await;
         let Some(node) = self.node(to) else { return Err(format!("node {to} is down")) };
         let life = node.life;
-        if self.compares_disks {
+        if self.mutant != Mutant::ForgetsDisks {
             self.greet(from, (to, life));
         }
         let answer = serve(node).await;
@@ -176,6 +180,7 @@ pub(crate) struct Sender {
     pub(crate) id: u64,
     pub(crate) life: u64,
     pub(crate) disks: Disks,
+    pub(crate) patience: Patience,
 }
 
 pub(crate) struct Client {
@@ -198,13 +203,17 @@ fn unreachable_node(text: String) -> RpcError {
 }
 
 impl Client {
-    async fn ask<F, R, Fut>(&self, option: &RPCOption, serve: F) -> Result<R, RpcError>
+    /// `slow`: how long the receiver may take, if that is longer than openraft allows. The limits are those of konsuld.
+    async fn ask<F, R, Fut>(&self, option: &RPCOption, slow: Duration, serve: F) -> Result<R, RpcError>
     where
-        F: FnOnce(Node) -> Fut,
-        Fut: Future<Output = Result<R, String>>,
+        F: FnOnce(Node) -> Fut + Send,
+        R: Send,
+        Fut: Future<Output = Result<R, String>> + Send,
     {
         let Sender { network, id, life, .. } = &self.sender;
-        network.ask((*id, *life), self.to, option.soft_ttl(), serve).await.map_err(unreachable_node)
+        let asked = network.ask((*id, *life), self.to, option.soft_ttl(), serve);
+        let answer = SimRuntime::timeout(option.soft_ttl().max(slow), asked).await;
+        answer.unwrap_or_else(|_| Err(format!("node {} is too slow", self.to))).map_err(unreachable_node)
     }
 }
 
@@ -225,11 +234,13 @@ impl RaftNetworkV2<SimTypes> for Client {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<SimTypes>, RpcError> {
         let (vote, last) = (rpc.vote.leader_id, rpc.entries.last().map(|entry| entry.log_id).max(rpc.prev_log_id));
+        let slow = if rpc.entries.is_empty() { Duration::ZERO } else { FLUSH_MAX };
+        let answers_early = self.sender.network.mutant != Mutant::HeartbeatsWait;
         let serve = |node: Node| async move {
             node.undamaged()?;
-            node.raft.append_entries(rpc).await.map_err(|e| e.to_string())
+            slow_flush::append(&node.raft, &node.patience, rpc, || answers_early).await.map_err(|e| e.to_string())
         };
-        let answer = self.ask(&option, serve).await?;
+        let answer = self.ask(&option, slow, serve).await?;
         let acknowledged = match &answer {
             AppendEntriesResponse::Success => Some(last),
             AppendEntriesResponse::PartialSuccess(last) => Some(*last),
@@ -250,7 +261,7 @@ impl RaftNetworkV2<SimTypes> for Client {
             may_vote(&rpc, &node)?;
             node.raft.vote(rpc).await.map_err(|e| e.to_string())
         };
-        let answer = self.ask(&option, serve).await?;
+        let answer = self.ask(&option, VOTE_TIMEOUT, serve).await?;
         self.sender.disks.saw(self.to, DiskState { vote: Some(answer.vote.leader_id), last: None });
         Ok(answer)
     }
@@ -260,11 +271,13 @@ impl RaftNetworkV2<SimTypes> for Client {
         rpc: VoteRequest<SimTypes>,
         option: RPCOption,
     ) -> Result<VoteResponse<SimTypes>, RpcError> {
+        self.sender.patience.allow_pre_vote().map_err(|why| unreachable_node(why.to_owned()))?;
         let serve = |node: Node| async move {
             may_vote(&rpc, &node)?;
+            node.patience.allow_pre_vote()?;
             node.raft.pre_vote(rpc).await.map_err(|e| e.to_string())
         };
-        self.ask(&option, serve).await
+        self.ask(&option, Duration::ZERO, serve).await
     }
 
     async fn transfer_leader(
@@ -274,9 +287,12 @@ impl RaftNetworkV2<SimTypes> for Client {
     ) -> Result<openraft::raft::TransferLeaderResponse<SimTypes>, RpcError> {
         let serve = |node: Node| async move {
             node.undamaged()?;
-            node.raft.handle_transfer_leader(rpc).await.map_err(|e| e.to_string())
+            slow_flush::take_over(&node.raft, &node.patience, rpc, node.disk.flush_time())
+                .await
+                .map_err(|e| e.to_string())
         };
-        self.ask(&option, serve).await
+        // In konsuld, the receiver continues after the sender has given up.
+        self.ask(&option, VOTE_TIMEOUT, serve).await
     }
 
     async fn full_snapshot(
@@ -291,7 +307,8 @@ impl RaftNetworkV2<SimTypes> for Client {
             node.undamaged()?;
             node.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())
         };
-        let answer: SnapshotResponse<SimTypes> = self.ask(&option, serve).await.map_err(StreamingError::from)?;
+        let answer: SnapshotResponse<SimTypes> =
+            self.ask(&option, Duration::ZERO, serve).await.map_err(StreamingError::from)?;
         if answer.vote.leader_id == vote.leader_id {
             self.sender.disks.saw(self.to, DiskState { vote: Some(vote.leader_id), last });
         }

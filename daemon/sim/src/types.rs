@@ -1,6 +1,6 @@
 //! openraft's types with simulated time.
 
-use konsul_replication::raft_types::{NodeInfo, Proposal};
+use konsul_replication::raft_types::{LongTimeouts, NodeInfo, Proposal};
 use konsul_state::Outcome;
 use openraft_rt::{AsyncRuntime, Instant};
 use openraft_rt_sim::{SimInstant, SimRuntime};
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 openraft::declare_raft_types!(
     /// Openraft's types as in konsuld, but with another runtime.
-    pub SimTypes: D = Proposal, R = Outcome, Node = NodeInfo, AsyncRuntime = SimRuntime
+    pub SimTypes: D = Proposal, R = Outcome, Node = NodeInfo, AsyncRuntime = LongTimeouts<SimRuntime>
 );
 
 pub(crate) type LogId = openraft::alias::LogIdOf<SimTypes>;
@@ -16,6 +16,7 @@ pub(crate) type Vote = openraft::alias::VoteOf<SimTypes>;
 pub(crate) type Entry = openraft::alias::EntryOf<SimTypes>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<SimTypes>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<SimTypes>;
+pub(crate) type Patience = konsul_replication::storage::Patience<SimInstant>;
 
 /// The records of a complete state: table, key and value.
 pub(crate) type Records = Vec<(u8, Vec<u8>, Vec<u8>)>;

@@ -50,6 +50,37 @@ fn the_invariants_hold_under_all_faults() {
     assert!(writes > 100 * SEEDS && leaders > 5 * SEEDS, "{writes} writes, {leaders} leaders: too little happened");
 }
 
+fn on_slow_disks(seed: u64, faults: Faults, mutant: Mutant) -> Report {
+    run(seed, Options { time: Duration::from_secs(30), faults, mutant }).unwrap()
+}
+
+#[test]
+fn a_cluster_on_slow_disks_keeps_its_leader_and_replaces_it_in_time() {
+    for seed in 1..=SEEDS / 3 {
+        let report = on_slow_disks(seed, Faults::SlowDisks, Mutant::None);
+        assert!(report.violation.is_none(), "seed {seed}: {:?}\n{}", report.violation, report.tail.join("\n"));
+    }
+}
+
+#[test]
+fn the_invariants_hold_under_all_faults_on_slow_disks() {
+    for seed in 1..=SEEDS / 3 {
+        let report = on_slow_disks(seed, Faults::AllOnSlowDisks, Mutant::None);
+        assert!(report.violation.is_none(), "seed {seed}: {:?}\n{}", report.violation, report.tail.join("\n"));
+    }
+}
+
+#[test]
+fn a_node_that_takes_a_slow_disk_for_a_failure_is_caught() {
+    for (mutant, expected) in [
+        (Mutant::Impatient, "a leader is replaced on slow disks"),
+        (Mutant::HeartbeatsWait, "a leader keeps its lease on slow disks"),
+    ] {
+        let found = (1..=SEEDS).find_map(|seed| on_slow_disks(seed, Faults::SlowDisks, mutant).violation);
+        assert_eq!(found.map(|violation| violation.what).as_deref(), Some(expected), "{mutant:?}");
+    }
+}
+
 #[test]
 fn a_run_with_the_same_seed_is_the_same_again() {
     assert_eq!(simulated(7, Mutant::None), simulated(7, Mutant::None));

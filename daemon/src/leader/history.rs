@@ -1,4 +1,5 @@
-//! The leader empties the history of keys while it has no space for new data. Otherwise a deletion would only move values there.
+//! The leader empties the history of keys while the cluster has no space for new data. Otherwise a deletion would only move values there.
+//! If only its own disk is full, it transfers leadership instead.
 
 use crate::raft::Consensus;
 use crate::telemetry::chain;
@@ -12,7 +13,7 @@ const LOOK: Duration = Duration::from_secs(1);
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(consensus: Consensus, stop: CancellationToken) {
     while stop.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
-        if consensus.status().read_only.is_none() {
+        if !consensus.membership().lacks_space().await {
             continue;
         }
         match empty(&consensus).await {

@@ -8,7 +8,7 @@ mod agents;
 mod autopilot;
 mod ca;
 mod comparison;
-mod disk_full_handover;
+mod disk_handover;
 mod expiry;
 mod history;
 mod members;
@@ -79,7 +79,7 @@ impl LeaderTerm {
         term.tasks.spawn(comparison::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(sessions::run(term.deps.clone(), term.term, term.stop.clone()));
         term.tasks.spawn(services::run(term.deps.clone(), term.stop.clone()));
-        term.tasks.spawn(disk_full_handover::run(term.deps.consensus.clone(), term.stop.clone()));
+        term.tasks.spawn(disk_handover::run(term.deps.consensus.clone(), term.stop.clone()));
         term.tasks.spawn(history::run(term.deps.consensus.clone(), term.stop.clone()));
         term.tasks.spawn(expiry::run(term.deps.clone(), term.stop.clone()));
         if let Some(authority) = term.deps.authority.clone() {

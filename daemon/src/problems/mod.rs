@@ -19,6 +19,7 @@ use konsul_api::kv::NOTIFICATIONS;
 use konsul_api::number::to_u64;
 use konsul_api::problems::{ClusterSummary, Hidden, Problem, ProblemKind, Problems};
 use konsul_state::{Level, Resource, StateError, View};
+use std::collections::BTreeMap;
 
 pub(crate) use cluster::Certificates;
 
@@ -28,6 +29,8 @@ pub(crate) const PROBLEMS_MAX: usize = 100;
 /// What the answer depends on besides the replicated state.
 pub(crate) struct Facts {
     pub(crate) status: ClusterStatus,
+    /// The members with a stalled disk, by name, with the write that waits.
+    pub(crate) stalled_disks: BTreeMap<String, String>,
     pub(crate) certificates: Certificates,
     pub(crate) datacenter: String,
     pub(crate) now_ms: u64,
@@ -72,6 +75,7 @@ fn everything(view: &View, facts: &Facts, reported: &Reported) -> Result<Vec<Pro
     let (notifications, _) = view.kv_get(NOTIFICATIONS.as_bytes())?;
     let mut found = catalog.problems;
     found.extend(cluster::members(status, &catalog.maintained, *now_ms));
+    cluster::name_disks(&mut found, status, &facts.stalled_disks);
     found.extend(cluster::backups(reported, times));
     found.extend(notifications.and_then(|record| cluster::messages(record.value, *now_ms)));
     found.extend(certificates.problems(&status.node.name, *now_ms));

@@ -1,9 +1,10 @@
-//! Full disks, and power cuts.
+//! Full and frozen disks, and power cuts.
 
 use crate::support::cluster::Disk;
 use crate::support::wait::so;
 use crate::support::workload::read_all;
 use crate::support::{Cluster, Node, Options, Writers, check_writes, mount, skip, wait_until};
+use serde_json::Value;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::path::Path;
@@ -104,6 +105,76 @@ fn a_full_disk_turns_read_only_and_recovers() {
     wait_written(&cluster, "d");
     cluster.wait_healthy();
     assert!(!read_all(&cluster.nodes[0], "").contains_key("c"), "a refused write was done");
+    cluster.assert_digests_equal();
+}
+
+/// Waits until the history of this key has a change or has none. `expected`: whether it has one.
+fn wait_history(node: &Node, key: &str, expected: bool) {
+    wait_until(&format!("the history has {key}: {expected}"), || {
+        let reply = node.get(&format!("/v1/cluster/history/{key}")).map_err(|error| error.to_string())?;
+        so(reply.status == 200, reply.to_string())?;
+        let history: Value = reply.json();
+        so(history["changes"].as_array().unwrap().is_empty() != expected, history.to_string())
+    });
+}
+
+#[test]
+fn the_history_stays_until_no_voter_has_space() {
+    if let Some(why) = mount::missing() {
+        skip(&why);
+        return;
+    }
+    let storage = Some("free_reserve = \"16MiB\"\nballast = \"4MiB\"");
+    let cluster = Cluster::with(Options { nodes: 3, storage, disk: Disk::Each(mount::small), ..Options::default() });
+    let delete = |node: &Node, key: &str| drop(node.client().request("DELETE", &format!("/v1/kv/{key}"), b""));
+    wait_written(&cluster, "precious");
+    delete(&cluster.nodes[0], "precious");
+    wait_history(&cluster.nodes[0], "precious", true);
+    for round in 0..2 {
+        let leader = &cluster.nodes[cluster.leader()];
+        fill(leader, 8 * MIB);
+        leader.wait_log(&["leadership was transferred to a member with free space"]);
+        wait_written(&cluster, "a");
+        wait_history(leader, "precious", true);
+        let mut attempts = 0..;
+        wait_until("a deletion through the full node keeps the old value", || {
+            let key = format!("other-{round}-{}", attempts.next().unwrap());
+            // Changes of one client that follow each other count as one.
+            drop(cluster.nodes[cluster.leader()].client().put(&key, "", b"kept"));
+            delete(leader, &key);
+            let reply = leader.get(&format!("/v1/cluster/history/{key}?full")).map_err(|error| error.to_string())?;
+            so(reply.text().contains("a2VwdA=="), reply.to_string())
+        });
+    }
+    let last = &cluster.nodes[cluster.leader()];
+    fill(last, 8 * MIB);
+    wait_history(last, "precious", false);
+}
+
+#[test]
+fn a_leader_with_a_frozen_disk_hands_over_and_its_disk_is_named() {
+    if let Some(why) = mount::missing() {
+        skip(&why);
+        return;
+    }
+    let cluster = Cluster::with(Options { nodes: 3, disk: Disk::Each(mount::ext4), ..Options::default() });
+    let storm = Writers::start(&cluster.addresses(), 3, "w");
+    storm.wait_progress(20);
+    let (leader, other) = (&cluster.nodes[cluster.leader()], &cluster.nodes[cluster.followers()[0]]);
+    let frozen = mount::freeze(leader.data_dir.parent().unwrap());
+    leader.wait_log(&["leadership was transferred to a member with a faster disk"]);
+    // The former leader forwards the writes of its clients.
+    wait_written(&cluster, "a");
+    let (code, reasons) = leader.ready().unwrap();
+    assert!(code == 503 && reasons.iter().any(|reason| reason.starts_with("disk stalled")), "{code} {reasons:?}");
+    wait_until("the headline names the disk", || {
+        let reply = other.get("/v1/cluster/problems").map_err(|error| error.to_string())?;
+        so(reply.text().contains(&format!("The disk of {} is stalled", leader.name)), reply.to_string())
+    });
+    drop(frozen);
+    let written = storm.finish();
+    cluster.wait_healthy();
+    check_writes(&cluster.nodes.iter().collect::<Vec<_>>(), "w", &written);
     cluster.assert_digests_equal();
 }
 

@@ -46,6 +46,21 @@ pub(crate) fn ext4(dir: &Path) {
     mount_ext4(dir);
 }
 
+/// A frozen disk: every write waits until this value is dropped. It must be dropped before the daemon, because a process that waits for a
+/// frozen disk cannot even be killed.
+pub(crate) struct Frozen(PathBuf);
+
+pub(crate) fn freeze(dir: &Path) -> Frozen {
+    run("fsfreeze", &["--freeze", text(dir)]).unwrap();
+    Frozen(dir.to_owned())
+}
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        run("fsfreeze", &["--unfreeze", text(&self.0)]).unwrap();
+    }
+}
+
 fn mount_ext4(dir: &Path) {
     run("mount", &["-o", "loop", text(&dir.with_extension("img")), text(dir)]).unwrap();
 }

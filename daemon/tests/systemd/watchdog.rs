@@ -9,7 +9,7 @@ use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use std::fs;
 use std::net::UdpSocket;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::mpsc;
 use std::thread::JoinHandle;
@@ -183,7 +183,7 @@ fn a_frozen_disk_is_reported_and_stops_neither_reads_nor_the_watchdog() {
     let environment = vec![("WATCHDOG_USEC", WATCHDOG.as_micros().to_string())];
     let mut daemon = manager.start(Service { args, environment, ..Service::default() });
     manager.messages_until(|message| message == "READY=1");
-    let frozen = FrozenDisk::freeze(&disk);
+    let frozen = mount::freeze(&disk);
     let writer = std::thread::spawn(move || Http::with_timeout(address, LONG).put("a", "", b"1"));
     let began = Instant::now();
     let mut messages =
@@ -226,26 +226,5 @@ struct Mounted {
 impl Drop for Mounted {
     fn drop(&mut self) {
         drop(Command::new("umount").arg("--lazy").arg(&self.dir).status());
-    }
-}
-
-/// A frozen disk: every flush waits until this value is dropped. It must be dropped before the daemon, because a process that waits for a
-/// frozen disk cannot even be killed.
-struct FrozenDisk {
-    dir: PathBuf,
-}
-
-impl FrozenDisk {
-    fn freeze(dir: &Path) -> FrozenDisk {
-        let done = Command::new("fsfreeze").arg("--freeze").arg(dir).status().unwrap();
-        assert!(done.success(), "fsfreeze ended with {done}");
-        FrozenDisk { dir: dir.to_owned() }
-    }
-}
-
-impl Drop for FrozenDisk {
-    fn drop(&mut self) {
-        let done = Command::new("fsfreeze").arg("--unfreeze").arg(&self.dir).status().unwrap();
-        assert!(done.success(), "fsfreeze ended with {done}");
     }
 }

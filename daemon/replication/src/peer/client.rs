@@ -12,8 +12,8 @@ use super::protocol::{Kind, Purpose};
 use super::snapshot::{self, SendError};
 use crate::metrics::{PeerLabel, SnapshotOp};
 use crate::raft_types::{
-    AppendEntriesRequest, AppendEntriesResponse, NodeInfo, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, TypeConfig, Vote, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, FLUSH_MAX, NodeInfo, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, TypeConfig, VOTE_TIMEOUT, Vote, VoteRequest, VoteResponse,
 };
 use crate::storage::SnapshotFile;
 use crate::telemetry::chain;
@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 /// Shortest time limit for an append with entries. openraft grants one heartbeat interval. A follower whose disk takes
 /// longer would receive the same megabyte again and again, and fall further behind. A follower that is gone, not slow,
 /// is detected by TCP before that.
-const APPEND_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+const APPEND_TIMEOUT_MIN: Duration = FLUSH_MAX;
 /// How long a commit index without entries waits for the next entries, which then carry it. A read on a follower ends this wait.
 const COMMIT_WAIT: Duration = Duration::from_millis(1);
 /// The same while entries follow each other this closely. So a follower applies the last entries while its disk flushes the next ones.
@@ -205,7 +205,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 
     async fn vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, RpcError> {
         let payload = |out: &mut Writer| codec::put_vote(out, &rpc);
-        let answer = self.ask(Kind::Vote, RPCTypes::Vote, payload, option.soft_ttl()).await?;
+        let answer = self.ask(Kind::Vote, RPCTypes::Vote, payload, option.soft_ttl().max(VOTE_TIMEOUT)).await?;
         let answer = self.decoded(codec::vote_answer(&answer))?;
         // The node stored its vote on disk before it answered, whether or not it granted this one.
         self.pool.disks().saw(self.node_id, DiskState::voted(answer.vote.leader_id));
@@ -213,6 +213,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, RpcError> {
+        self.pool.allow_pre_vote().map_err(|why| unreachable_node(self.node_id, why))?;
         let payload = |out: &mut Writer| codec::put_vote(out, &rpc);
         let answer = self.ask(Kind::PreVote, RPCTypes::Vote, payload, option.soft_ttl()).await?;
         self.decoded(codec::vote_answer(&answer))

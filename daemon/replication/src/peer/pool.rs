@@ -10,6 +10,7 @@ use super::protocol::{Kind, Purpose};
 use super::stream::{Encryption, Transport, Wire};
 use crate::metrics::PeerMetrics;
 use crate::raft_types::NodeInfo;
+use crate::storage::Patience;
 use crate::telemetry::chain;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use konsul_api::sync::lock;
 use std::collections::HashMap;
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
@@ -47,6 +48,8 @@ struct Shared {
     /// Index up to which entries are about to be purged. A follower that needs one of them gets a snapshot.
     not_sent: AtomicU64,
     book: ArcSwap<Book>,
+    /// The patience of this node with elections; empty until it is a member.
+    patience: OnceLock<Patience>,
     _stop: DropGuard,
 }
 
@@ -74,15 +77,26 @@ impl Pool {
         let stop = CancellationToken::new();
         let (runtime, requests) = (Handle::current(), requests.clone());
         let tasks = Tasks { tracker: TaskTracker::new(), stop: stop.clone(), runtime, requests };
-        let (forward, votes, told_committed, cut_off, not_sent, encryption, book) = Default::default();
+        let (forward, votes, told_committed, cut_off, not_sent, encryption, book, patience) = Default::default();
         let left_behind = watch::Sender::new(None);
         let local = Arc::new(ArcSwap::from_pointee(local));
         let (unreached, disks) = (Arc::default(), Disks::default());
         let dialer = Dialer { transport, local, metrics, encryption, left_behind, unreached, disks };
         let _stop = stop.drop_guard();
         let urgent_commit = Notify::new();
-        let shared =
-            Shared { dialer, tasks, forward, votes, told_committed, urgent_commit, cut_off, not_sent, book, _stop };
+        let shared = Shared {
+            dialer,
+            tasks,
+            forward,
+            votes,
+            told_committed,
+            urgent_commit,
+            cut_off,
+            not_sent,
+            book,
+            patience,
+            _stop,
+        };
         Pool { shared: Arc::new(shared) }
     }
 
@@ -276,6 +290,15 @@ impl Pool {
     pub(super) fn standing(&self) -> LeaderStanding {
         let cut_off = self.shared.cut_off.load(Ordering::Relaxed);
         if cut_off { LeaderStanding::CutOff } else { LeaderStanding::Acknowledged }
+    }
+
+    /// Withholds the pre-votes of this node while it is patient with an election.
+    pub fn set_patience(&self, patience: Patience) {
+        assert!(self.shared.patience.set(patience).is_ok(), "a node has one log");
+    }
+
+    pub(super) fn allow_pre_vote(&self) -> Result<(), &'static str> {
+        self.shared.patience.get().map_or(Ok(()), Patience::allow_pre_vote)
     }
 
     /// Stops sending entries up to this index, so that they can be purged.

@@ -20,6 +20,7 @@ mod reads;
 mod replica;
 mod server;
 mod sessions;
+pub mod slow_flush;
 mod snapshot;
 mod timer;
 mod tracker;
@@ -33,12 +34,12 @@ pub use consistency::Consistency;
 pub use index_jump::{LeapError, continue_beyond};
 pub use members::{AskError, MemberService, RequestingMember};
 pub use membership::{
-    AdmitError, AutopilotConfig, Change, ChangeError, MemberSeen, Membership, Position, RecordError, Seen,
+    AdmitError, AutopilotConfig, Change, ChangeError, DiskFault, MemberSeen, Membership, Position, RecordError, Seen,
     StoredAutopilotConfig, TransferError,
 };
 pub use messages::{
-    Committed, Compared, Comparison, Done, Examined, FenceStatus, MembershipDone, MembershipError, MembershipOp,
-    MembershipRequest, NotCommitted, Standing,
+    Committed, Compared, Comparison, DiskSpeed, Done, Examined, FenceStatus, MembershipDone, MembershipError,
+    MembershipOp, MembershipRequest, NotCommitted, Standing,
 };
 pub use proposer::ProposeError;
 pub use reads::{ReadError, ReadPermit};
@@ -132,6 +133,7 @@ impl Consensus {
         let gauges = Gauges { replica: Arc::clone(&replica), proposer: proposer.clone(), log_ends: Arc::default() };
         let liveness = CoreLiveness::start(&replica);
         tracker::start(&replica, &announcer, &gauges);
+        replica.tasks.spawn(membership.clone().watch_room());
         if form {
             let first = BTreeMap::from([(replica.identity.node_id, replica.info())]);
             let formed = replica.raft.initialize(first).await;
@@ -305,9 +307,9 @@ impl Consensus {
         is_behind.then(|| "the node has not caught up with its leader since its start".to_owned())
     }
 
-    /// Whether this node has room for old values, which the history of keys would keep.
+    /// Whether the cluster has room for old values, which the history of keys would keep.
     pub fn has_room_for_history(&self) -> bool {
-        self.inner.replica.space.has_room_for_history()
+        self.inner.membership.has_room_for_history()
     }
 
     /// Returns this node's knowledge of the disks of the other members.
@@ -393,6 +395,7 @@ pub fn behind(consensus: &Consensus, index: u64) -> Option<Duration> {
 async fn build(parts: Parts) -> Result<Replica, StartError> {
     let Parts { config, storage, identity, info, pool, space, metrics, clock } = parts;
     let core = config.core(&uuid::Uuid::from_bytes(identity.cluster_id).to_string())?;
+    pool.set_patience(storage.log.patience().clone());
     let built = Raft::build(identity.node_id, core, pool.clone(), storage.log.clone(), storage.state.clone()).await;
     let raft = built.map_err(|source| StartError::Build { source })?;
     let state = storage.state.store();

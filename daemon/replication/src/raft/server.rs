@@ -10,6 +10,7 @@ use super::proposer::Proposer;
 use super::reads::ReadGate;
 use super::replica::Replica;
 use super::sessions::SessionRenewal;
+use super::slow_flush;
 use crate::peer::LeaderStanding;
 use crate::raft_types::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
@@ -46,7 +47,10 @@ impl PeerServer {
             return Err(format!("no entries are accepted: {why}"));
         }
         let has_entries = !request.entries.is_empty();
-        let response = self.replica.raft.append_entries(request).await.map_err(|e| e.to_string())?;
+        self.replica.leadership.announce(request.vote.leader_id);
+        let (patience, is_working) = (self.replica.storage.log.patience(), || self.replica.disk().is_working());
+        let response = slow_flush::append(&self.replica.raft, patience, request, is_working).await;
+        let response = response.map_err(|e| e.to_string())?;
         self.disks.note_answer(&response, has_entries);
         if leader == LeaderStanding::Acknowledged && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.replica.leadership.heard_now();
@@ -68,6 +72,7 @@ impl PeerServer {
     /// Answers a node that asks whether it could win an election.
     pub async fn pre_vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
         self.may_vote(&request)?;
+        self.replica.storage.log.patience().allow_pre_vote()?;
         self.replica.raft.pre_vote(request).await.map_err(|e| e.to_string())
     }
 
@@ -87,7 +92,8 @@ impl PeerServer {
         if let Some(why) = self.replica.fenced() {
             return Err(format!("fenced: {why}"));
         }
-        self.replica.raft.handle_transfer_leader(request).await.map_err(|e| e.to_string())
+        let (patience, flush) = (self.replica.storage.log.patience(), self.replica.disk().flush_time());
+        slow_flush::take_over(&self.replica.raft, patience, request, flush).await.map_err(|e| e.to_string())
     }
 
     /// Installs a snapshot that was received completely.

@@ -34,7 +34,7 @@ pub use cluster_facts::AclEnforcement;
 pub use env::{EnvError, EnvOptions, FileUse};
 pub use fence::Fence;
 pub use identity::Identity;
-pub use log::{LogReader, LogStore};
+pub use log::{LogReader, LogStore, Patience};
 pub use member_name::member_name;
 pub use newer_version::needs_newer;
 pub use offline_recovery::{

@@ -1,12 +1,17 @@
 //! Lets another thread observe the progress of a thread: how many requests it got, how many it completed, and whether it waits for
 //! a disk.
 
+use konsul_api::sync::lock;
 use rustix::thread::gettid;
 use std::fs;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
-/// Counters that the callers of a thread and the thread itself update. They are cheap: a few atomics with relaxed ordering.
+/// How long a slow write is remembered. A disk that was slow a moment ago does not count as fast.
+const REMEMBERED: Duration = Duration::from_secs(30);
+
+/// Counters that the callers of a thread and the thread itself update. They are cheap: a few atomics, and a lock that is rarely shared.
 #[derive(Debug)]
 pub struct Pulse {
     name: &'static str,
@@ -14,8 +19,36 @@ pub struct Pulse {
     thread: AtomicI32,
     asked: AtomicU64,
     done: AtomicU64,
-    in_io: AtomicBool,
+    writes: Mutex<Writes>,
     retired: AtomicBool,
+}
+
+/// The durations of a thread's writes.
+#[derive(Debug, Default)]
+struct Writes {
+    /// The beginning of the write in progress.
+    began: Option<Instant>,
+    /// The duration of the slowest recent write, and its end.
+    slowest: Option<(Duration, Instant)>,
+}
+
+impl Writes {
+    fn end(&mut self, now: Instant) {
+        let took = self.waited(now);
+        if took >= self.slowest(now) {
+            self.slowest = Some((took, now));
+        }
+        self.began = None;
+    }
+
+    fn waited(&self, now: Instant) -> Duration {
+        self.began.map_or(Duration::ZERO, |began| now.duration_since(began))
+    }
+
+    fn slowest(&self, now: Instant) -> Duration {
+        let recent = self.slowest.filter(|(_, ended)| now.duration_since(*ended) < REMEMBERED);
+        recent.map_or(Duration::ZERO, |(took, _)| took).max(self.waited(now))
+    }
 }
 
 /// A pulse, with a function that gives its thread a request without an effect.
@@ -51,7 +84,7 @@ impl Pulse {
             thread: AtomicI32::new(0),
             asked: AtomicU64::new(0),
             done: AtomicU64::new(0),
-            in_io: AtomicBool::new(false),
+            writes: Mutex::default(),
             retired: AtomicBool::new(false),
         })
     }
@@ -83,10 +116,25 @@ impl Pulse {
 
     /// Runs `work`, and announces that the thread waits for a disk meanwhile.
     pub fn io<T>(&self, work: impl FnOnce() -> T) -> T {
-        self.in_io.store(true, Ordering::Relaxed);
+        lock(&self.writes).began = Some(Instant::now());
         let result = work();
-        self.in_io.store(false, Ordering::Relaxed);
+        lock(&self.writes).end(Instant::now());
         result
+    }
+
+    /// Returns how long the write in progress has taken so far; zero if there is none.
+    pub fn waited(&self) -> Duration {
+        lock(&self.writes).waited(Instant::now())
+    }
+
+    /// Returns the duration of the slowest recent write, including the one in progress.
+    pub fn slowest(&self) -> Duration {
+        lock(&self.writes).slowest(Instant::now())
+    }
+
+    /// Returns whether the thread runs or waits for a processor. Then a long write is not the fault of the disk.
+    pub fn is_running(&self) -> bool {
+        self.sample().thread.is_some_and(|thread| thread.state == 'R')
     }
 
     /// Declares that the thread has ended normally, so that no more progress is expected.
@@ -110,7 +158,7 @@ impl Pulse {
             0 => None,
             id => fs::read_to_string(format!("/proc/self/task/{id}/status")).ok().and_then(|text| Thread::parse(&text)),
         };
-        Sample { asked, done, in_io: self.in_io.load(Ordering::Relaxed), thread }
+        Sample { asked, done, in_io: lock(&self.writes).began.is_some(), thread }
     }
 }
 
@@ -151,6 +199,19 @@ mod tests {
         assert!(pulse.io(|| pulse.sample().in_io) && !pulse.sample().in_io);
         pulse.done(1);
         assert!(pulse.is_idle());
+    }
+
+    #[test]
+    fn a_slow_write_counts_while_it_lasts_and_for_a_while_afterwards() {
+        let start = Instant::now();
+        let at = |s| start + Duration::from_secs(s);
+        let mut writes = Writes { began: Some(at(0)), slowest: None };
+        assert_eq!((writes.waited(at(3)).as_secs(), writes.slowest(at(3)).as_secs()), (3, 3));
+        writes.end(at(4));
+        writes.began = Some(at(5));
+        writes.end(at(6));
+        assert_eq!((writes.waited(at(33)).as_secs(), writes.slowest(at(33)).as_secs()), (0, 4));
+        assert_eq!(writes.slowest(at(34)), Duration::ZERO);
     }
 
     #[test]

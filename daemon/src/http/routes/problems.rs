@@ -46,8 +46,11 @@ async fn problems(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         let wait = with_jitter(request.options.wait);
         Box::pin(context.blocking.answer(question, &permit, seen, wait)).await?;
     }
+    let stalled_disks = Box::pin(context.cluster.consensus.membership().stalled_disks());
+    let (status, stalled_disks) = tokio::join!(Box::pin(describe(context)), stalled_disks);
     let facts = Facts {
-        status: Box::pin(describe(context)).await,
+        status,
+        stalled_disks,
         certificates: Certificates::of(&context.cluster.certificates),
         datacenter: request.datacenter.to_owned(),
         now_ms: context.host.clock.wall().as_millis(),

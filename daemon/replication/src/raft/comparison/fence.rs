@@ -33,6 +33,7 @@ impl StateComparison {
             taken: self.replica.state().newest_digest(),
             standing,
             has_room: Some(self.replica.space.disk_full().is_none()),
+            speed: Some(self.replica.disk().speed()),
         }
     }
 

@@ -412,6 +412,7 @@ mod tests {
             taken: Some(Taken { index: Index::new(index), digest: Digest([1; 32]) }),
             standing: FenceStatus::Sound,
             has_room: None,
+            speed: None,
         };
         let mut member = Heard { found: None, ..heard(1, true, Some(1)) };
         member.take(Index::new(9), &examined(8));

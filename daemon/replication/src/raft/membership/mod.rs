@@ -3,7 +3,7 @@
 //! - `admit`: a new node gets an id and becomes a learner.
 //! - `seen`: the members as the leader sees them, and the changes that it can make. Autopilot decides which change is due.
 //! - `request`: the changes that operators request, on any node. `guard` has the rules for refusing them.
-//! - `transfer`: transfers leadership.
+//! - `transfer`: transfers leadership. `voter_disks` says which voter can take over.
 //! - `autopilot_config`, `learners`: records of the replicated state about the membership.
 //! - `report`: the findings of the leader's autopilot.
 
@@ -15,17 +15,19 @@ mod learners;
 mod report;
 mod request;
 mod transfer;
+mod voter_disks;
 
 pub use admit::AdmitError;
 pub use autopilot_config::{AutopilotConfig, StoredAutopilotConfig};
 pub use leader_changes::{Change, ChangeError, MemberSeen, Position, Seen};
 pub use learners::RecordError;
-pub use transfer::TransferError;
 pub(super) use transfer::begin_transfer;
+pub use transfer::{DiskFault, TransferError};
 
 use super::proposer::Proposer;
 use super::replica::Replica;
 use bytes::Bytes;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use tokio::sync::Semaphore;
 
@@ -38,11 +40,14 @@ pub struct Membership {
     changing: Arc<Semaphore>,
     /// The last report that the leader's autopilot published, and its term.
     report: Arc<Mutex<Option<(u64, Bytes)>>>,
+    /// Whether the disk of this node is full, but the cluster has space.
+    is_room_elsewhere: Arc<AtomicBool>,
 }
 
 impl Membership {
     pub(super) fn new(replica: Arc<Replica>, proposer: Proposer) -> Membership {
-        Membership { replica, proposer, changing: Arc::new(Semaphore::new(1)), report: Arc::default() }
+        let changing = Arc::new(Semaphore::new(1));
+        Membership { replica, proposer, changing, report: Arc::default(), is_room_elsewhere: Arc::default() }
     }
 
     /// Prevents further changes, because the node is stopping.

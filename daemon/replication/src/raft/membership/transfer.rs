@@ -3,10 +3,10 @@
 //! The disk of the leader determines whether the cluster accepts writes. So a voter whose disk is full is chosen last, and does not receive
 //! leadership on request while another voter has room.
 
-use super::super::messages::{Answered, Examined, Refusal, Request, Transferring};
-use super::super::replica::{CallFailed, MemberStatus, Peer, Replica};
+use super::super::messages::{Answered, Refusal, Request, Transferring};
+use super::super::replica::{CallFailed, Peer, Replica};
 use super::Membership;
-use futures_util::future::join_all;
+use super::voter_disks::{Room, faster_heir, heirs, voters};
 use konsul_api::time::millis;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -27,29 +27,28 @@ pub enum TransferError {
     #[error("the disk of {to:?} is full, so it would refuse writes; {others} has free space")]
     Full { to: String, others: String },
     #[error(
-        "leadership was not transferred within {waited_ms} ms; {to:?} may be slow or unreachable, and the old leader \
-         continues"
+        "leadership was not transferred within {waited_ms} ms; {to:?} may be slow or unreachable, and `konsulctl \
+         cluster leader` shows which node leads now"
     )]
     TimedOut { to: String, waited_ms: u64 },
 }
 
-/// The free space on the disk of a member, as it reports it. Members are chosen as leader in this order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Room {
-    Enough,
-    /// The version of the member does not report it.
-    Unknown,
+/// The number of flushes that a transfer may take: those of the last entries, and those of the election.
+const FLUSHES: u32 = 8;
+
+/// The reason why a leader gives way to another voter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskFault {
     Full,
-    /// The member does not answer.
-    Silent,
+    Stalled,
 }
 
-/// A voter that may lead next.
-struct TransferCandidate {
-    peer: Peer,
-    /// The number of entries behind the leader. A follower does not know it.
-    lag: Option<u64>,
-    room: Room,
+/// The voter that is asked to lead next.
+enum Successor {
+    /// The transfer fails if another one is elected.
+    Required(Peer),
+    /// Any other new leader is as good.
+    Preferred(Peer),
 }
 
 impl Membership {
@@ -57,8 +56,11 @@ impl Membership {
     pub async fn transfer_leadership(&self, to: Option<&str>) -> Result<(Peer, Peer, Duration), TransferError> {
         let from = self.replica.leader().ok_or(TransferError::NoLeader)?;
         let target = match to {
-            Some(to) => with_room(&self.replica, voter(&self.replica, to, &from)?).await?,
-            None => heirs(&self.replica, &from).await.into_iter().next().ok_or(TransferError::Alone)?.peer,
+            Some(to) => Successor::Required(with_room(&self.replica, voter(&self.replica, to, &from)?).await?),
+            None => {
+                let best = heirs(&self.replica, &from).await.into_iter().next();
+                Successor::Preferred(best.ok_or(TransferError::Alone)?.peer)
+            }
         };
         transfer(&self.replica, from, target).await
     }
@@ -67,16 +69,25 @@ impl Membership {
     pub async fn step_down(&self, to: u64) -> Result<(), TransferError> {
         let from = self.replica.leader().ok_or(TransferError::NoLeader)?;
         let target = voter(&self.replica, &to.to_string(), &from)?;
-        transfer(&self.replica, from, target).await.map(drop)
+        transfer(&self.replica, from, Successor::Required(target)).await.map(drop)
     }
 
-    /// Transfers leadership to a voter that has room, if the disk of this leader is full. `None` means that it is not full, or that no
-    /// voter has room.
-    pub async fn give_way(&self) -> Option<Result<Peer, TransferError>> {
-        self.replica.space.disk_full()?;
-        let from = self.replica.leader()?;
-        let heir = heirs(&self.replica, &from).await.into_iter().next().filter(|heir| heir.room < Room::Full)?;
-        Some(transfer(&self.replica, from, heir.peer).await.map(|(_, to, _)| to))
+    /// Transfers leadership if the disk of this leader is full and a voter has room, or if it is stalled and the other disks are faster.
+    /// `None` means that there is no such fault, or no such voter.
+    pub async fn give_way(&self) -> Option<(DiskFault, Result<Peer, TransferError>)> {
+        let is_full = self.replica.space.is_short();
+        if !is_full && self.replica.disk().stall().is_none() {
+            return None;
+        }
+        let from = self.replica.leader().filter(|_| self.replica.leads())?;
+        let heirs = heirs(&self.replica, &from).await;
+        let (fault, heir) = if is_full {
+            (DiskFault::Full, heirs.first().filter(|heir| heir.room < Room::Full)?)
+        } else {
+            (DiskFault::Stalled, faster_heir(&heirs, self.voter_count(), self.replica.disk().stall()?.waited)?)
+        };
+        let moved = transfer(&self.replica, from, Successor::Preferred(heir.peer.clone())).await;
+        Some((fault, moved.map(|(_, to, _)| to)))
     }
 
     /// Transfers leadership if this node leads and another voter can take over.
@@ -93,10 +104,11 @@ impl Membership {
     }
 }
 
-async fn transfer(replica: &Replica, from: Peer, target: Peer) -> Result<(Peer, Peer, Duration), TransferError> {
+async fn transfer(replica: &Replica, from: Peer, to: Successor) -> Result<(Peer, Peer, Duration), TransferError> {
     let started = Instant::now();
+    let (Successor::Required(target) | Successor::Preferred(target)) = &to;
     let wait = replica.settings.lease * 4;
-    let timed_out = || TransferError::TimedOut { to: target.info.name.clone(), waited_ms: millis(wait) };
+    let timed_out = || TransferError::TimedOut { to: target.info.name.clone(), waited_ms: millis(started.elapsed()) };
     let begun = if replica.leads() {
         begin_transfer(replica, target.id).await.map_err(CallFailed::Refused)
     } else {
@@ -108,8 +120,17 @@ async fn transfer(replica: &Replica, from: Peer, target: Peer) -> Result<(Peer, 
         Err(CallFailed::Answer(_)) => return Err(timed_out()),
     }
     let mut changes = replica.leadership.changes();
-    while replica.leader().is_none_or(|leader| leader.id != target.id) {
-        let left = wait.saturating_sub(started.elapsed());
+    let is_successor = |leader: &Peer| match &to {
+        Successor::Required(target) => leader.id == target.id,
+        Successor::Preferred(_) => leader.id != from.id,
+    };
+    loop {
+        // A node with a stalled disk learns of the new leader, but cannot acknowledge it.
+        let leader = replica.leader().or_else(|| replica.disk().stall().and_then(|_| replica.claimed_leader()));
+        if let Some(leader) = leader.filter(is_successor) {
+            return Ok((from, leader, started.elapsed()));
+        }
+        let left = (wait + replica.disk().flush_time() * FLUSHES).saturating_sub(started.elapsed());
         if left.is_zero() {
             return Err(timed_out());
         }
@@ -117,7 +138,6 @@ async fn transfer(replica: &Replica, from: Peer, target: Peer) -> Result<(Peer, 
         let pause = left.min(Duration::from_millis(5));
         drop(tokio::time::timeout(pause, changes.changed()).await);
     }
-    Ok((from, target, started.elapsed()))
 }
 
 /// Begins the transfer as the leader. From here on the lease proves nothing in this term, whether or not the transfer succeeds.
@@ -128,33 +148,6 @@ pub(in crate::raft) async fn begin_transfer(replica: &Replica, to: u64) -> Answe
     replica.leadership.transfer_begins();
     let begun = replica.raft.trigger().transfer_leader(to).await;
     begun.map(|()| Transferring).map_err(|_stopped| Refusal::NotLeader)
-}
-
-/// Returns the voters that can take over, best first: those with room, and among them the one that is least behind.
-async fn heirs(replica: &Replica, from: &Peer) -> Vec<TransferCandidate> {
-    let fenced = replica.participation.fenced_members();
-    let may = |m: &MemberStatus| m.voter && m.peer.id != from.id && !fenced.contains(&m.peer.id);
-    let others = replica.status().members.into_iter().filter(may);
-    let asked = others.map(|m| async move {
-        let room = room(replica, &m.peer).await;
-        TransferCandidate { peer: m.peer, lag: m.lag, room }
-    });
-    let mut heirs = join_all(asked).await;
-    heirs.sort_by_key(|heir| (heir.room, heir.lag.unwrap_or(u64::MAX), heir.peer.id));
-    heirs
-}
-
-async fn room(replica: &Replica, peer: &Peer) -> Room {
-    let has_room = if peer.id == replica.identity.node_id {
-        Some(replica.space.disk_full().is_none())
-    } else {
-        match replica.ask::<Examined>(peer, &Request::Examine, replica.settings.lease).await {
-            Ok(examined) => examined.has_room,
-            Err(CallFailed::Refused(_)) => None,
-            Err(CallFailed::Call(_) | CallFailed::Answer(_)) => return Room::Silent,
-        }
-    };
-    has_room.map_or(Room::Unknown, |has_room| if has_room { Room::Enough } else { Room::Full })
 }
 
 /// Finds the voter with this name or id.
@@ -174,13 +167,12 @@ fn voter(replica: &Replica, to: &str, from: &Peer) -> Result<Peer, TransferError
 
 /// Returns the same voter, unless its disk is full and that of another voter is not.
 async fn with_room(replica: &Replica, target: Peer) -> Result<Peer, TransferError> {
-    if room(replica, &target).await != Room::Full {
+    // The others are asked only if necessary, because one that is away delays the transfer.
+    if voters(replica, |id| id == target.id).await.iter().all(|voter| voter.room != Room::Full) {
         return Ok(target);
     }
-    let others = replica.status().members.into_iter().filter(|m| m.voter && m.peer.id != target.id);
-    let others = join_all(others.map(|m| async move { (room(replica, &m.peer).await, m.peer.info.name) })).await;
-    match others.into_iter().find(|(room, _)| *room == Room::Enough) {
-        Some((_, others)) => Err(TransferError::Full { to: target.info.name, others }),
+    match heirs(replica, &target).await.into_iter().find(|voter| voter.room == Room::Enough) {
+        Some(other) => Err(TransferError::Full { to: target.info.name, others: other.peer.info.name }),
         None => Ok(target),
     }
 }

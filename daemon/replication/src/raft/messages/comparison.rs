@@ -1,7 +1,9 @@
 //! The reports of members about their states and programs, and the messages with the result of a comparison of states.
 
 use crate::storage::Taken;
+use konsul_api::time::millis;
 use konsul_state::{DecodeError, Digest, Index, Reader, Writer};
+use std::time::Duration;
 
 /// The report of a member about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -15,6 +17,17 @@ pub struct Examined {
     pub standing: FenceStatus,
     /// Whether its disk has room for more data; `None` for an earlier release, which does not report it.
     pub has_room: Option<bool>,
+    /// The speed of its disk; `None` for an earlier release.
+    pub speed: Option<DiskSpeed>,
+}
+
+/// The report of a member about the speed of its disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskSpeed {
+    /// The duration of the slowest recent write, including the one in progress.
+    pub slowest: Duration,
+    /// The description of the write that waits, if the disk is stalled.
+    pub stall: Option<String>,
 }
 
 /// Whether a member's state is the same as that of the other members.
@@ -118,6 +131,7 @@ impl Examined {
         self.taken.iter().for_each(|at| put_taken(out, at));
         out.u8(self.standing.byte());
         self.has_room.into_iter().for_each(|has_room| out.bool(has_room));
+        self.speed.iter().for_each(|speed| speed.put(out));
     }
 
     /// Reads the known fields. Any further fields belong to a newer version and are ignored.
@@ -128,6 +142,22 @@ impl Examined {
             taken: optional(from, "digest", taken)?,
             standing: FenceStatus::from_byte(from.u8("soundness")?)?,
             has_room: if from.rest().is_empty() { None } else { Some(from.bool("room on its disk")?) },
+            speed: if from.rest().is_empty() { None } else { Some(DiskSpeed::read(from)?) },
+        })
+    }
+}
+
+impl DiskSpeed {
+    fn put(&self, out: &mut Writer) {
+        out.u64(millis(self.slowest));
+        out.bool(self.stall.is_some());
+        self.stall.iter().for_each(|stall| out.str(stall));
+    }
+
+    fn read(from: &mut Reader<'_>) -> Result<DiskSpeed, DecodeError> {
+        Ok(DiskSpeed {
+            slowest: Duration::from_millis(from.u64("slowest write")?),
+            stall: optional(from, "stall", |from| from.str("stall").map(str::to_owned))?,
         })
     }
 }

@@ -11,7 +11,7 @@ mod proposal;
 pub(super) use answer::{
     Answer, Answered, Fenced, LastVote, MemberAnswer, Refusal, Report, SessionRenewed, SessionTimes, Transferring,
 };
-pub use comparison::{Compared, Comparison, Examined, FenceStatus};
+pub use comparison::{Compared, Comparison, DiskSpeed, Examined, FenceStatus};
 pub(super) use comparison::{NotCompared, Verdict};
 pub(super) use membership::ProcessId;
 pub use membership::{Done, MembershipDone, MembershipError, MembershipOp, MembershipRequest, Standing};

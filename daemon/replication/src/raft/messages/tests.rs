@@ -87,13 +87,22 @@ fn messages_about_states_keep_their_bytes() {
         assert_eq!(Request::decode(&request.encode()), Ok(request));
     }
     assert_eq!(Request::decode(&request.encode()), Ok(request));
-    let of = |taken, standing, has_room| Examined { program: "1".into(), versions: (1, 2), taken, standing, has_room };
+    let of = |taken, standing, has_room| Examined {
+        program: "1".into(),
+        versions: (1, 2),
+        taken,
+        standing,
+        has_room,
+        speed: None,
+    };
     let compared = |name: &str, digest, fenced| Compared { id: 3, name: name.into(), voter: true, digest, fenced };
     let members = vec![compared("c", Ok(Digest([8; 32])), true), compared("d", Err("w".to_owned()), false)];
     let comparison = Comparison { index: Index::new(300), at_ms: 5, agreed: Some(Digest([7; 32])), members };
     keeps_its_bytes(of(None, FenceStatus::Sound, None), "01140131010200 00");
     keeps_its_bytes(of(Some(at(7)), FenceStatus::Asks, None), &format!("01140131010201ac02{digest}02"));
     keeps_its_bytes(of(None, FenceStatus::Sound, Some(true)), "01140131010200 00 01");
+    let speed = Some(DiskSpeed { slowest: Duration::from_millis(300), stall: Some("w".into()) });
+    keeps_its_bytes(Examined { speed, ..of(None, FenceStatus::Sound, Some(true)) }, "01140131010200 00 01 ac02 010177");
     keeps_its_bytes(Fenced(true), "011501");
     keeps_its_bytes(comparison, &format!("0116ac0205 01{digest} 02 0301630101{other}01 030164010001 7700"));
     keeps_its_bytes(NotCompared("w".into()), "01170177");
@@ -192,6 +201,7 @@ fn mangled_messages_of_members_are_refused_without_a_panic() {
         taken: Some(at),
         standing: FenceStatus::Asks,
         has_room: Some(false),
+        speed: Some(DiskSpeed { slowest: Duration::from_millis(300), stall: Some("w".into()) }),
     };
     let outcome = Outcome::Group(vec![Outcome::Written(true), Outcome::Refused("no".into())]);
     survives(Committed { index: Index::new(300), outcome });

@@ -10,7 +10,7 @@
 //!   `participation`).
 
 use crate::clock::{Clock, Wakefulness};
-use crate::raft_types::TypeConfig;
+use crate::raft_types::{LeaderId, TypeConfig};
 use konsul_api::sync::lock;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use std::sync::Mutex;
@@ -38,6 +38,8 @@ pub(in crate::raft) struct Leadership {
     transfer_term: AtomicU64,
     term: AtomicU64,
     leader: AtomicU64,
+    /// The newest leader that has sent this node a message.
+    announced: Mutex<Option<LeaderId>>,
     /// The time at which this node last heard from a leader, or last led with the acknowledgement of a quorum.
     heard: AtomicU64,
     /// The time since which the leader has relied on entries that this node lacks; NEVER if its last message showed that it does not.
@@ -62,6 +64,7 @@ impl Leadership {
             transfer_term: AtomicU64::new(0),
             term: AtomicU64::new(0),
             leader: AtomicU64::new(NO_NODE),
+            announced: Mutex::new(None),
             heard: AtomicU64::new(NEVER),
             conflicting: AtomicU64::new(NEVER),
             changes: watch::Sender::new(0),
@@ -130,6 +133,13 @@ impl Leadership {
         self.heard.store(self.clock.now().as_nanos(), Ordering::Release);
     }
 
+    /// Records the sender of entries or a heartbeat. The raft core reports a new leader only after it has flushed its vote. While the disk
+    /// is stalled, requests are sent to this leader nevertheless, which checks for itself whether it may answer.
+    pub(in crate::raft) fn announce(&self, leader: LeaderId) {
+        let mut announced = lock(&self.announced);
+        *announced = Some(leader).max(*announced);
+    }
+
     /// Records whether a message of the leader conflicts with what this node acknowledged. Returns for how long this has been so.
     pub(in crate::raft) fn conflicts(&self, is_conflict: bool) -> Option<Duration> {
         if !is_conflict {
@@ -165,7 +175,11 @@ impl Leadership {
             self.quorum_acked.store(NEVER, Ordering::Release);
         }
         self.term.store(metrics.current_term, Ordering::Release);
-        self.leader.store(metrics.current_leader.unwrap_or(NO_NODE), Ordering::Release);
+        let newer = lock(&self.announced).filter(|leader| leader.term > metrics.current_term);
+        let leader = newer.map(|leader| leader.node_id).or(metrics.current_leader).unwrap_or(NO_NODE);
+        if self.leader.swap(leader, Ordering::AcqRel) != leader && newer.is_some() {
+            self.changed();
+        }
         if leads {
             // The time is read first: if the machine is suspended between these lines, the acknowledgement is as old as this time.
             let now = self.clock.now().as_nanos();

@@ -2,11 +2,13 @@
 //!
 //! Every other part of consensus builds on it. It proposes nothing and permits no reads.
 
+mod disk;
 mod leadership;
 mod participation;
 mod status;
 mod tasks;
 
+use disk::Disk;
 pub(super) use leadership::{Leadership, PAUSE, Vote};
 pub(super) use participation::Participation;
 pub(super) use status::role_of;
@@ -71,6 +73,11 @@ impl Replica {
     /// Returns the replicated state as this node has applied it.
     pub(super) fn state(&self) -> &Arc<StateStore> {
         self.storage.state.store()
+    }
+
+    /// Returns the judge of this node's disks.
+    pub(super) fn disk(&self) -> Disk {
+        Disk::of(&self.storage)
     }
 
     /// Returns the watches, which wake waiters when the state changes.

@@ -200,7 +200,7 @@ impl Replica {
             reasons.push(format!("the node is catching up: {behind} committed entries are not applied yet"));
         }
         // A full state is the same on every node, and keeps none of them from answering reads.
-        reasons.extend(self.space.disk_full());
+        reasons.extend(self.space.disk_full().or_else(|| self.disk().stall().map(|stall| stall.to_string())));
         reasons.extend(status.fenced.map(|why| format!("the node is fenced: {why}")));
         reasons
     }

@@ -12,6 +12,7 @@ mod inspect;
 mod lmdb;
 mod open;
 mod opened;
+mod patience;
 mod record;
 mod segments;
 mod shared;
@@ -23,6 +24,7 @@ mod writer;
 pub(super) use config::LogConfig;
 pub(super) use inspect::{identity_beside, is_there, look};
 pub(super) use open::open;
+pub use patience::Patience;
 pub use store::{LogReader, LogStore};
 pub(super) use tail::weight;
 

@@ -2,6 +2,7 @@
 
 use super::change::Thread;
 use super::opened::{Opened, committed_in_log};
+use super::patience::Patience;
 use super::segments::SegmentReader;
 use super::sizes::LogSizes;
 use super::tail::Tail;
@@ -28,6 +29,7 @@ pub(super) struct Shared {
     /// Reads the log on disk; empty until there is a log.
     pub(super) disk: OnceLock<SegmentReader>,
     pub(super) thread: Thread,
+    pub(super) patience: Patience,
 }
 
 /// The state of the log that is known without reading the disk.
@@ -65,6 +67,7 @@ impl Shared {
                 taken: VecDeque::new(),
             }),
             thread: Thread::new(metrics),
+            patience: Patience::default(),
         }
     }
 

@@ -4,6 +4,7 @@
 //! receives the change, so a reader never sees less than was submitted.
 
 use super::change::Change;
+use super::patience::Patience;
 use super::segments::SegmentReader;
 use super::shared::Shared;
 use super::tail::weight;
@@ -56,6 +57,11 @@ impl LogStore {
     /// Returns the last saved vote. A vote is saved before any other node receives it.
     pub fn vote(&self) -> Option<Vote> {
         self.shared.lock().vote
+    }
+
+    /// Returns the patience of this node with elections, which each flush of a vote renews.
+    pub fn patience(&self) -> &Patience {
+        &self.shared.patience
     }
 
     pub(in crate::storage) fn is_empty(&self) -> bool {
@@ -152,7 +158,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = *vote;
-        self.ask(Change::Vote(vote)).await?;
+        self.shared.patience.flush_vote(vote.leader_id.term, self.ask(Change::Vote(vote))).await?;
         self.shared.lock().vote = Some(vote);
         Ok(())
     }
