@@ -50,9 +50,13 @@ where
     let is_true = async {
         loop {
             C::sleep(LOOK).await;
+            if !is_working() {
+                // Only the core answers now, which may take minutes.
+                return std::future::pending().await;
+            }
             let flushed = raft.watch_log_progress().get();
             let is_flushed = flushed.is_some_and(|flushed| flushed.vote == vote && flushed.last_log_id >= previous);
-            if !(is_flushed && is_working()) {
+            if !is_flushed {
                 continue;
             }
             let is_renewed = raft
