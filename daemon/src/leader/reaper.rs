@@ -6,7 +6,10 @@ use crate::checks::Job;
 use crate::clock::Timestamp;
 use crate::raft::Consistency;
 use crate::telemetry::chain;
-use konsul_state::{CatalogOp, CatalogRow, CatalogVerb, Check, CheckStatus, Row, Service, StateError, TxnOp, View};
+use konsul_state::{
+    CatalogOp, CatalogRow, CatalogVerb, Check, CheckStatus, Index, Row, Service, StateError, TxnOp, VERSION_OF_AGENTS,
+    View,
+};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -26,9 +29,29 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
     }
 }
 
-/// Critical checks by host and id, with the time at which the leader first saw them critical.
+/// The failures of checks, with the time at which the leader first saw each.
 #[derive(Debug, Default)]
-struct Critical(BTreeMap<(String, String), Timestamp>);
+struct Critical(BTreeMap<Failure, Timestamp>);
+
+/// One uninterrupted period in which a check is critical. A check that has passed or was registered anew between two searches has another one.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Failure {
+    node: String,
+    check_id: String,
+    created: Index,
+    /// A value that changes with the status. It is only compared, because the wall clocks of leaders may differ.
+    status_change: Option<u64>,
+}
+
+impl Failure {
+    fn of(view: &View, row: &Row<Check<'_>>) -> Result<Failure, StateError> {
+        // Earlier cluster versions do not record changes of the status, so new output starts the time again, too.
+        let is_recorded = view.cluster_version()? >= VERSION_OF_AGENTS;
+        let status_change = if is_recorded { view.status_since(&row.value)? } else { Some(row.modify_index.get()) };
+        let Check { node, id, .. } = row.value;
+        Ok(Failure { node: node.to_owned(), check_id: id.to_owned(), created: row.create_index, status_change })
+    }
+}
 
 /// A service to deregister, and the check that is the reason.
 #[derive(Debug, PartialEq, Eq)]
@@ -47,7 +70,7 @@ async fn round(deps: &LeaderDeps, critical: &mut Critical) -> Result<(), String>
     let now = deps.clock.now();
     let mut known = std::mem::take(critical);
     // Searching may block for long, because there may be very many checks.
-    let looked = tokio::task::spawn_blocking(move || look(&view, &mut known, now).map(|due| (known, due)));
+    let looked = tokio::task::spawn_blocking(move || known.due(&view, now).map(|due| (known, due)));
     let due;
     (*critical, due) = looked.await.map_err(|error| error.to_string())?.map_err(|error| chain(&error))?;
     for due in due {
@@ -65,21 +88,17 @@ async fn round(deps: &LeaderDeps, critical: &mut Critical) -> Result<(), String>
     Ok(())
 }
 
-fn look(view: &View, critical: &mut Critical, now: Timestamp) -> Result<Vec<Due>, StateError> {
-    Ok(critical.due(&view.critical_checks()?, now))
-}
-
 impl Critical {
     /// Returns the services whose time is over, each with one of its checks.
-    fn due(&mut self, checks: &[Row<Check<'_>>], now: Timestamp) -> Vec<Due> {
+    fn due(&mut self, view: &View, now: Timestamp) -> Result<Vec<Due>, StateError> {
         let mut still = BTreeMap::new();
         let mut due: Vec<Due> = Vec::new();
-        for row in checks {
+        for row in &view.critical_checks()? {
             let check = &row.value;
             let Some(after) = limit(check) else { continue };
-            let key = (check.node.to_owned(), check.id.to_owned());
-            let since = self.0.get(&key).copied().unwrap_or(now);
-            still.insert(key, since);
+            let failure = Failure::of(view, row)?;
+            let since = self.0.get(&failure).copied().unwrap_or(now);
+            still.insert(failure, since);
             let is_known = due.last().is_some_and(|due| due.node == check.node && due.service_id == check.service_id);
             if now.since(since) >= after && !is_known {
                 due.push(Due {
@@ -92,7 +111,7 @@ impl Critical {
             }
         }
         self.0 = still;
-        due
+        Ok(due)
     }
 }
 
@@ -123,7 +142,11 @@ impl Due {
 mod tests {
     use super::*;
     use crate::checks::{Probe, Thresholds};
-    use konsul_state::Index;
+    use crate::storage::Scratch;
+    use CheckStatus::{Critical as Down, Passing};
+    use konsul_state::{
+        CatalogWrite, Command, FormCluster, Node, Outcome, Registration, Times, VERSION_OF_SESSIONS, stamp,
+    };
 
     fn job(after_s: u64) -> String {
         let job = Job {
@@ -137,36 +160,88 @@ mod tests {
         job.encode()
     }
 
-    fn check<'a>(id: &'a str, service_id: &'a str, status: CheckStatus, job: &'a str) -> Row<Check<'a>> {
-        let value = Check { node: "n1", id, service_id, service_name: "web", status, job, ..Check::default() };
-        Row { value, create_index: Index::new(1), modify_index: Index::new(7) }
+    /// A catalog, and a leader that searches it.
+    struct Cluster {
+        scratch: Scratch,
+        index: u64,
+        critical: Critical,
+        _dir: tempfile::TempDir,
+    }
+
+    impl Cluster {
+        fn new(version: u32) -> Cluster {
+            let dir = tempfile::tempdir().unwrap();
+            let scratch = Scratch::make(dir.path()).unwrap();
+            let mut cluster = Cluster { scratch, index: 0, critical: Critical::default(), _dir: dir };
+            cluster.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version }));
+            cluster
+        }
+
+        fn apply(&mut self, command: &Command<'_>) {
+            self.index += 1;
+            let mut bytes = Vec::new();
+            command.encode(&mut bytes);
+            let entry = stamp(Times { wall_ms: self.index, cluster_ms: self.index }, &bytes);
+            let mut batch = self.scratch.store().batch().unwrap();
+            let outcome = batch.apply(Index::new(self.index), &entry).unwrap();
+            assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+            batch.commit().unwrap();
+        }
+
+        fn register(&mut self, check: Check<'_>) {
+            let id = check.service_id;
+            self.apply(&Command::Catalog(CatalogWrite::Register(Registration {
+                node: Node { name: "n1", ..Node::default() },
+                service: (!id.is_empty()).then(|| Service { id, name: "web", ..Service::default() }),
+                checks: vec![check],
+                ..Registration::default()
+            })));
+        }
+
+        fn due(&mut self, second: u64) -> Vec<String> {
+            let view = self.scratch.store().view().unwrap();
+            let due = self.critical.due(&view, Timestamp::from_start(Duration::from_secs(second))).unwrap();
+            due.into_iter().map(|due| due.service_id).collect()
+        }
+    }
+
+    fn check<'a>(id: &'a str, service_id: &'a str, status: CheckStatus, job: &'a str) -> Check<'a> {
+        Check { id, service_id, status, job, ..Check::default() }
     }
 
     #[test]
     fn a_service_is_due_when_one_check_stayed_critical_for_long_enough() {
-        use CheckStatus::{Critical as Down, Passing};
         let (never, short, long) = (job(0), job(1), job(90));
-        let all = |status| {
-            vec![
-                check("a", "web1", status, &long),
-                check("b", "web1", status, &long),
-                check("c", "web2", Down, &never),
-                check("d", "web3", Down, &short),
-                check("e", "", Down, &short),
-                check("f", "web4", Down, ""),
-            ]
-        };
-        let mut critical = Critical::default();
-        let mut due = |second: u64, status| {
-            let due = critical.due(&all(status), Timestamp::from_start(Duration::from_secs(second)));
-            due.into_iter().map(|due| due.service_id).collect::<Vec<_>>()
-        };
-        assert!(due(0, Down).is_empty());
-        assert!(due(59, Down).is_empty(), "no check may ask for less than a minute");
-        assert_eq!(due(60, Down), ["web3"]);
-        assert_eq!(due(90, Down), ["web1", "web3"]);
-        // The check passed in between.
-        assert_eq!(due(100, Passing), ["web3"]);
-        assert_eq!(due(180, Down), ["web3"]);
+        let mut cluster = Cluster::new(VERSION_OF_AGENTS);
+        for check in [
+            check("a", "web1", Down, &long),
+            check("b", "web1", Down, &long),
+            check("c", "web2", Down, &never),
+            check("d", "web3", Down, &short),
+            check("e", "", Down, &short),
+            check("f", "web4", Down, ""),
+            check("g", "web5", Passing, &short),
+        ] {
+            cluster.register(check);
+        }
+        assert!(cluster.due(0).is_empty());
+        assert!(cluster.due(59).is_empty(), "no check may ask for less than a minute");
+        cluster.register(Check { output: "another error", ..check("d", "web3", Down, &short) });
+        assert_eq!(cluster.due(60), ["web3"]);
+        assert_eq!(cluster.due(90), ["web1", "web3"]);
+    }
+
+    #[test]
+    fn the_time_starts_again_if_the_check_passed_between_two_searches() {
+        let job = job(60);
+        for version in [VERSION_OF_SESSIONS, VERSION_OF_AGENTS] {
+            let mut cluster = Cluster::new(version);
+            for second in [0, 30, 60, 90] {
+                cluster.register(check("a", "web", Passing, &job));
+                cluster.register(check("a", "web", Down, &job));
+                assert!(cluster.due(second).is_empty(), "version {version}, second {second}");
+            }
+            assert_eq!(cluster.due(150), ["web"], "version {version}");
+        }
     }
 }
