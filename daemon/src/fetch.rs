@@ -5,13 +5,15 @@
 use crate::tls::{self, ServerTrust};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::client::conn::http1;
-use hyper::{Response, Uri};
+use hyper::header::{CONTENT_LENGTH, HeaderValue};
+use hyper::{Method, Response, Uri};
 use hyper_util::rt::TokioIo;
 use std::io;
-use std::pin::pin;
-use tokio::io::{AsyncRead, AsyncWrite};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, Waker, ready};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 /// An outgoing request.
@@ -139,13 +141,18 @@ where
 pub async fn exchange<S, R>(
     client: &http1::Builder,
     stream: S,
-    request: hyper::Request<Full<Bytes>>,
+    mut request: hyper::Request<Full<Bytes>>,
     read: impl FnOnce(Response<Incoming>) -> R,
 ) -> Result<R::Output, hyper::Error>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     R: Future,
 {
+    // The HTTP library omits the length of an empty body, which some servers require for these methods.
+    if matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH) && request.body().is_end_stream() {
+        request.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
+    }
+    let stream = WriteFirst { stream, has_written: false, reader: None };
     let (mut sender, connection) = client.handshake(TokioIo::new(stream)).await?;
     let reply = async { Ok(read(sender.send_request(request).await?).await) };
     // The connection is polled here and dropped with this future, so no task is left behind.
@@ -156,5 +163,43 @@ where
         // The connection ends first if the server closes it right after the response. The received response is still available
         // then.
         _ended = &mut connection => reply.await,
+    }
+}
+
+/// A stream that returns no data before the first write. Some status ports respond as soon as a client connects, and the HTTP library
+/// rejects a response that it reads before it has sent the request.
+struct WriteFirst<S> {
+    stream: S,
+    has_written: bool,
+    /// The task that waits to read.
+    reader: Option<Waker>,
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for WriteFirst<S> {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if !self.has_written {
+            self.reader = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        Pin::new(&mut self.stream).poll_read(context, to)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteFirst<S> {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let written = ready!(Pin::new(&mut self.stream).poll_write(context, bytes));
+        self.has_written = true;
+        if let Some(reader) = self.reader.take() {
+            reader.wake();
+        }
+        Poll::Ready(written)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

@@ -1,9 +1,13 @@
 //! TLS to servers that are no members of the cluster: health checks.
 
-use super::verify::{JoinTrust, Trust, Verifier};
+use super::certificate::Facts;
 use konsul_api::sync::lock;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -14,7 +18,7 @@ use tokio_rustls::client::TlsStream;
 /// The authorities of the system are read again after this time. Reading them takes some milliseconds.
 const ROOTS_KEPT: Duration = Duration::from_secs(300);
 
-static ROOTS: Mutex<Option<(Instant, Arc<RootCertStore>)>> = Mutex::new(None);
+static ROOTS: Mutex<Option<(Instant, Arc<Trusted>)>> = Mutex::new(None);
 
 /// Which servers a client believes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,7 +27,7 @@ pub enum ServerTrust {
     System,
     /// Those with a certificate for their name by one of these authorities.
     These(Vec<CertificateDer<'static>>),
-    /// Every one.
+    /// Every one. Neither the certificate nor the signature of the handshake is verified.
     Anyone,
 }
 
@@ -36,37 +40,141 @@ pub async fn connect_to_server(
 ) -> io::Result<TlsStream<TcpStream>> {
     let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
     let provider = super::provider();
-    let algorithms = provider.signature_verification_algorithms;
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder.map_err(io::Error::other)?;
-    let mut client = match trust {
-        ServerTrust::System => builder.with_root_certificates(roots().await?).with_no_client_auth(),
-        ServerTrust::These(authorities) => {
-            let mut roots = RootCertStore::empty();
-            roots.add_parsable_certificates(authorities);
-            builder.with_root_certificates(roots).with_no_client_auth()
-        }
-        ServerTrust::Anyone => {
-            let verifier = Verifier { trust: Trust::Join(JoinTrust::Proven), algorithms };
-            builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()
-        }
+    let verifier: Arc<dyn ServerCertVerifier> = match trust {
+        ServerTrust::System => roots().await?,
+        ServerTrust::These(authorities) => Arc::new(Trusted::new(authorities)),
+        ServerTrust::Anyone => Arc::new(Unverified),
     };
+    let mut client = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
     client.alpn_protocols = if protocol.is_empty() { Vec::new() } else { vec![protocol.to_vec()] };
     TlsConnector::from(Arc::new(client)).connect(name, stream).await
 }
 
-async fn roots() -> io::Result<Arc<RootCertStore>> {
+async fn roots() -> io::Result<Arc<Trusted>> {
     let kept = lock(&ROOTS).clone();
     if let Some((_, roots)) = kept.filter(|(read, _)| read.elapsed() < ROOTS_KEPT) {
         return Ok(roots);
     }
     let found = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs).await.map_err(io::Error::other)?;
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(found.certs);
-    if roots.is_empty() {
+    let roots = Trusted::new(found.certs);
+    if roots.authorities.is_empty() {
         return Err(io::Error::other("this system trusts no certificate authority; install ca-certificates"));
     }
     let roots = Arc::new(roots);
     *lock(&ROOTS) = Some((Instant::now(), Arc::clone(&roots)));
     Ok(roots)
+}
+
+/// Accepts a certificate for the server's name that a trusted authority has signed, or that is trusted itself.
+#[derive(Debug)]
+struct Trusted {
+    authorities: RootCertStore,
+    certificates: Vec<CertificateDer<'static>>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl Trusted {
+    fn new(certificates: Vec<CertificateDer<'static>>) -> Trusted {
+        let mut authorities = RootCertStore::empty();
+        authorities.add_parsable_certificates(certificates.iter().map(|it| CertificateDer::from(it.as_ref())));
+        Trusted { authorities, certificates, algorithms: super::provider().signature_verification_algorithms }
+    }
+
+    /// Returns whether exactly this certificate is trusted and valid now. OpenSSL marks self-signed certificates as authorities, which a chain
+    /// must not begin with.
+    fn contains(&self, certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
+        let now_ms = now.as_secs().saturating_mul(1000);
+        let is_valid = |Facts { validity, .. }| (validity.not_before_ms..=validity.not_after_ms).contains(&now_ms);
+        self.certificates.iter().any(|known| **known == **certificate) && Facts::of(certificate).is_ok_and(is_valid)
+    }
+}
+
+impl ServerCertVerifier for Trusted {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let parsed = ParsedCertificate::try_from(end_entity)?;
+        if !self.contains(end_entity, now) {
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                &self.authorities,
+                intermediates,
+                now,
+                self.algorithms.all,
+            )?;
+        }
+        verify_server_name(&parsed, name)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, cert, dss, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, cert, dss, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+/// Accepts every server. A signature proves nothing if any key may make it, and verifying it would reject old certificates and short keys.
+#[derive(Debug)]
+struct Unverified;
+
+impl ServerCertVerifier for Unverified {
+    fn verify_server_cert(
+        &self,
+        _end_entity: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _cert: &CertificateDer<'_>,
+        _dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _message: &[u8],
+        _cert: &CertificateDer<'_>,
+        _dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        use SignatureScheme as S;
+        let mut schemes = super::provider().signature_verification_algorithms.supported_schemes();
+        schemes.extend([S::ECDSA_NISTP521_SHA512, S::ED448, S::RSA_PKCS1_SHA1, S::ECDSA_SHA1_Legacy]);
+        schemes
+    }
 }

@@ -1,8 +1,9 @@
 //! Connects to an address as Go does: host names and service names are resolved, and IPv4 is tried if IPv6 does not answer.
 
 use crate::checks::target::Address;
+use nix::net::if_::if_nametoindex;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, ToSocketAddrs};
 use std::pin::pin;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -23,6 +24,13 @@ pub(super) async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
     if let Ok(port) = port.parse() {
         if let Ok(ip) = host.parse::<IpAddr>() {
             return Ok(vec![SocketAddr::new(ip, port)]);
+        }
+        // The resolver of the system accepts the name of an interface only with link-local addresses.
+        if let Some((ip, zone)) = host.split_once('%')
+            && let Ok(ip) = ip.parse()
+        {
+            let zone = zone.parse().or_else(|_not_a_number| if_nametoindex(zone))?;
+            return Ok(vec![SocketAddrV6::new(ip, port, 0, zone).into()]);
         }
         if host.is_empty() || host.eq_ignore_ascii_case("localhost") {
             return Ok(here.map(|ip| SocketAddr::new(ip, port)).into());

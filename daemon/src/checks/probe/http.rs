@@ -160,6 +160,8 @@ impl ProbeRequest {
             for secret in [AUTHORIZATION, COOKIE] {
                 next.headers.remove(secret);
             }
+        }
+        if next.url.host() != self.url.host() {
             next.headers.insert(HOST, own_host(&next.url)?);
         }
         Ok(next)

@@ -6,8 +6,10 @@ use crate::checks::definition::Tls;
 use crate::checks::target::Address;
 use crate::tls;
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::{Instant, timeout_at};
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
@@ -32,19 +34,34 @@ pub(super) async fn open(address: &Address, tls: Option<&Tls>, protocol: &'stati
     tls::connect_to_server(name, stream, trust, protocol).await.map(Either::Right)
 }
 
-/// Passes if the server answers, or does not refuse the datagram within `timeout`: most servers ignore an empty datagram.
+/// Passes if the server answers at one of its addresses, or does not refuse the datagram within `timeout`: most servers ignore an empty
+/// datagram.
 pub(super) async fn udp(address: &str, timeout: Duration) -> ProbeResult {
+    let end = Instant::now() + timeout;
     let exchange = async {
-        let found = resolve(&Address::parse(address).map_err(io::Error::other)?).await?;
-        // A socket can only send to addresses of its own family.
-        let target = found.first().ok_or_else(|| io::Error::other("the name has no address"))?;
-        let socket = UdpSocket::bind(if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await?;
-        socket.connect(target).await?;
-        socket.send(&[]).await?;
-        socket.recv(&mut [0; 1]).await
+        let parsed = Address::parse(address).map_err(io::Error::other)?;
+        let found = timeout_at(end, resolve(&parsed)).await;
+        let found = found.map_err(|_elapsed| io::Error::other("the lookup of the name timed out"))??;
+        let mut refused = None;
+        for target in found {
+            match timeout_at(end, send_datagram(target)).await {
+                Ok(Err(error)) => refused = refused.or(Some(error)),
+                Ok(Ok(())) | Err(_) => return Ok(()),
+            }
+        }
+        refused.map_or(Ok(()), Err)
     };
-    match tokio::time::timeout(timeout, exchange).await {
-        Ok(Err(error)) => failed(&error, format!("send to {address}: {error}")),
-        Ok(Ok(_)) | Err(_) => Ok(Found::passing(format!("UDP connect {address}: Success"))),
+    match exchange.await {
+        Ok(()) => Ok(Found::passing(format!("UDP connect {address}: Success"))),
+        Err(error) => failed(&error, format!("send to {address}: {error}")),
     }
+}
+
+/// Sends an empty datagram, and waits for a response.
+async fn send_datagram(target: SocketAddr) -> io::Result<()> {
+    // A socket can only send to addresses of its own family.
+    let socket = UdpSocket::bind(if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await?;
+    socket.connect(target).await?;
+    socket.send(&[]).await?;
+    socket.recv(&mut [0; 1]).await.map(drop)
 }
