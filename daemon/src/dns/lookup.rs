@@ -15,6 +15,7 @@ use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, RecordType};
 use konsul_api::sync::lock;
 use konsul_state::{Check, CheckStatus, Instance, Node, Row, StateError, View, Watched};
+use rand::seq::IndexedRandom as _;
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Mutex;
@@ -210,7 +211,7 @@ impl Lookup<'_> {
     fn service(&self, asked: DomainQuestion<'_>, name: &str, tag: Option<&str>) -> Result<Reply, StateError> {
         let usable = self.usable(name, tag)?;
         if !usable.is_empty() {
-            return self.found(asked, &usable);
+            return self.found(asked, &usable, false);
         }
         let has_below = match tag {
             // A name such as `_web._tcp.service.consul`.
@@ -257,16 +258,16 @@ impl Lookup<'_> {
         near.arrange(&mut usable, |it| (it.instance.node.value.name, it.instance.node.value.address));
         let ttl = parse_duration(query.dns.ttl.as_bytes()).and_then(|ttl| u32::try_from(ttl / 1_000_000_000).ok());
         let rules = RecordRules { service_ttl: ttl.unwrap_or(self.rules.service_ttl), ..*self.rules };
-        let reply = Lookup { rules: &rules, guard: &guard, ..*self }.found(asked, &usable)?;
         let is_ordered = near != Near::Nowhere;
+        let reply = Lookup { rules: &rules, guard: &guard, ..*self }.found(asked, &usable, is_ordered)?;
         Ok(Reply { is_ordered, can_be_kept: reply.can_be_kept && !is_ordered, ..reply })
     }
 
-    /// Returns the records of these instances.
-    fn found(&self, asked: DomainQuestion<'_>, usable: &[Usable<'_>]) -> Result<Reply, StateError> {
+    /// Returns the records of these instances. `is_ordered`: clients prefer the first ones.
+    fn found(&self, asked: DomainQuestion<'_>, usable: &[Usable<'_>], is_ordered: bool) -> Result<Reply, StateError> {
         let reply = match asked.kind {
             RecordType::SRV => self.places(asked, usable)?,
-            _ => self.addresses(asked, usable)?,
+            _ => self.addresses(asked, usable, is_ordered)?,
         };
         if reply.entries.is_empty() {
             return Ok(self.nothing(asked.domain, ResponseCode::NoError));
@@ -309,22 +310,29 @@ impl Lookup<'_> {
     }
 
     /// Returns the addresses of a service without duplicates. An alias is returned only if there is no address, because a name with
-    /// an alias must not have other records.
-    fn addresses(&self, asked: DomainQuestion<'_>, usable: &[Usable<'_>]) -> Result<Reply, StateError> {
+    /// an alias must not have other records. For the same reason each answer has the alias of only one instance.
+    fn addresses(
+        &self,
+        asked: DomainQuestion<'_>,
+        usable: &[Usable<'_>],
+        is_ordered: bool,
+    ) -> Result<Reply, StateError> {
         let ttl = self.rules.service_ttl;
         let mut reply = Reply::of(ResponseCode::NoError);
-        let (mut seen, mut alias) = (HashSet::new(), None);
+        let mut seen = HashSet::new();
+        let mut aliases = Vec::new();
         for Usable { instance, .. } in usable {
             match self.spot(asked, instance) {
                 Some(ServiceTarget::Address(address)) if seen.insert(address) => {
                     reply.entries.extend(address_record(asked.kind, ttl, address).map(Entry::alone));
                 }
-                Some(ServiceTarget::Name(name)) => alias = alias.or(Some(name)),
+                Some(ServiceTarget::Name(name)) => aliases.push(name),
                 Some(ServiceTarget::Address(_)) | None => {}
             }
         }
+        let alias = if is_ordered { aliases.first() } else { aliases.choose(&mut rand::rng()) };
         if let Some(alias) = alias.filter(|_| reply.entries.is_empty()) {
-            reply.entries.extend(self.alias(asked, &alias, ttl)?);
+            reply.entries.extend(self.alias(asked, alias, ttl)?);
             reply.can_be_kept = false;
         }
         Ok(reply)
@@ -384,13 +392,13 @@ impl Lookup<'_> {
     /// Returns where clients that ask for records of this type can reach an instance.
     fn spot(&self, asked: DomainQuestion<'_>, instance: &Instance<'_>) -> Option<ServiceTarget> {
         let service = &instance.service.value;
-        if service.address.is_empty() {
-            return spot_of_node(&instance.node.value, asked.kind);
-        }
         let tagged = |tag: &str| {
             let mut addresses = service.tagged_addresses.iter().flatten();
             addresses.find(|(name, ..)| *name == tag).map(|(_, address, _)| *address)
         };
+        if service.address.is_empty() {
+            return spot("", tagged, asked.kind).or_else(|| spot_of_node(&instance.node.value, asked.kind));
+        }
         let spot = spot(service.address, tagged, asked.kind)?;
         // If the address of a service is the queried name itself, the address of its host is used.
         match spot {
@@ -458,8 +466,11 @@ fn spot<'v>(address: &'v str, tagged: impl Fn(&str) -> Option<&'v str>, kind: Re
     if let Some(address) = of_family {
         return Some(ServiceTarget::Address(address));
     }
-    if let Ok(address) = address.parse() {
-        return Some(ServiceTarget::Address(address));
+    if let Ok(address) = address.parse::<IpAddr>() {
+        return Some(ServiceTarget::Address(address.to_canonical()));
+    }
+    if address.is_empty() {
+        return None;
     }
     let mut name = Name::from_ascii(address).ok().filter(|name| !name.is_root())?;
     name.set_fqdn(true);
