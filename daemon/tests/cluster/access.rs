@@ -63,3 +63,25 @@ fn operators_go_from_open_to_guarded_with_three_commands() {
     assert_eq!(with(&root, "acl disable", "").0, 0);
     assert_eq!(with("", "kv get app/color", "").1, "blue");
 }
+
+#[test]
+fn lists_of_tokens_and_roles_apply_their_filters() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let root = konsulctl::done(node, "acl enable");
+    let done = |line: &str, body: &str| done(&ask(node, &root, line, body));
+    let policy = done("PUT /v1/acl/policy", r#"{"Name":"p"}"#)["ID"].as_str().unwrap().to_owned();
+    done("PUT /v1/acl/role", r#"{"Name":"a","Description":"wanted","Policies":[{"Name":"p"}]}"#);
+    done("PUT /v1/acl/role", r#"{"Name":"b"}"#);
+    done("PUT /v1/acl/token", r#"{"Description":"wanted","ServiceIdentities":[{"ServiceName":"web"}]}"#);
+    for (list, expected) in [
+        (format!("roles?policy={policy}"), &["wanted"][..]),
+        ("tokens?servicename=web".to_owned(), &["wanted"]),
+        (format!("tokens?servicename=web&policy={policy}"), &[]),
+        ("tokens?authmethod=ci".to_owned(), &[]),
+    ] {
+        let found = done(&format!("GET /v1/acl/{list}"), "");
+        let found: Vec<&Value> = found.as_array().unwrap().iter().map(|it| &it["Description"]).collect();
+        assert_eq!(found, expected, "{list}");
+    }
+}

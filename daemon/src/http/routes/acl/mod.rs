@@ -39,6 +39,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[TOKEN, EXPANDED, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(token::read(context, request)))),
     read("/v1/acl/tokens", "List all tokens")
+        .params(&[WITH_POLICY, WITH_ROLE, OF_METHOD, WITH_SERVICE, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(token::list(context, request)))),
     write(Method::Put, "/v1/acl/token", "Create a token")
         .params(&[SECRET_OF_ANOTHER, DC, PRETTY])
@@ -74,7 +75,8 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[ROLE, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(named::read::<Role>(context, request)))),
     read("/v1/acl/roles", "List all roles")
-        .handler(Handler::Member(|context, request, _| Box::pin(named::list::<Role>(context, request)))),
+        .params(&[WITH_POLICY, DC, PRETTY])
+        .handler(Handler::Member(|context, request, _| Box::pin(role::list(context, request)))),
     write(Method::Put, "/v1/acl/role", "Create a role")
         .body(RequestBody::json::<body::RoleBody>())
         .handler(Handler::Member(|context, request, body| Box::pin(named::create::<Role>(context, request, body)))),
@@ -128,6 +130,10 @@ const RIGHT: Param = Param::new("right", "A kind of rule and an access level, as
 const NAME: Param = Param::new("name", "The key, service, node, … that the right is for.");
 const POLICY: Param = Param::new("policy", "The id of the policy.");
 const ROLE: Param = Param::new("role", "The id of the role.");
+const WITH_POLICY: Param = Param::new("policy", "Only those that have the policy with this id.");
+const WITH_ROLE: Param = Param::new("role", "Only those that have the role with this id.");
+const OF_METHOD: Param = Param::new("authmethod", "Only those from a login with this auth method.");
+const WITH_SERVICE: Param = Param::new("servicename", "Only those that have the identity of this service.");
 const AUTH_METHOD: Param = Param::new("method", "The name of the auth method.");
 const BINDING: Param = Param::new("rule", "The id of the binding rule.");
 
@@ -160,6 +166,20 @@ async fn listed<T: serde::Serialize>(
     let mut response = context.listed(request, move || list(&view)).await?;
     headers::read_meta(response.headers_mut(), index, context.contact());
     Ok(response)
+}
+
+/// A parameter that selects elements of a list; `None`: the request does not have it.
+struct ListFilter(Option<String>);
+
+impl ListFilter {
+    fn of(request: &ApiRequest<'_>, name: &str) -> ListFilter {
+        ListFilter(request.query.given(name).map(|value| String::from_utf8_lossy(value).into_owned()))
+    }
+
+    /// Returns whether an element with these ids or names is listed.
+    fn accepts<'v>(&self, values: impl IntoIterator<Item = &'v String>) -> bool {
+        self.0.as_ref().is_none_or(|wanted| values.into_iter().any(|value| value.eq_ignore_ascii_case(wanted)))
+    }
 }
 
 /// The error for a role, auth method or binding rule that does not exist. Consul's clients expect 404 here, but 403 for tokens and

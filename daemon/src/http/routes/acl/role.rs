@@ -3,9 +3,10 @@
 use super::body::{Body as Wanted, RoleBody};
 use super::linked;
 use super::named::Named;
-use super::{absent, hash, id_text};
+use super::{ListFilter, absent, current, hash, id_text, listed};
 use crate::go_format::object;
-use crate::http::protocol::error::ApiError;
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::error::{ApiError, ApiResult};
 use konsul_api::acl::{Policy, Role};
 use konsul_state::{AclRole, AclWrite, Row, StateError, View};
 
@@ -23,6 +24,16 @@ fn shown(view: &View, row: &Row<AclRole<'_>>) -> Result<Role, ApiError> {
     };
     let hash = hash(&role);
     Ok(Role { hash, create_index: row.create_index.get(), modify_index: row.modify_index.get(), ..role })
+}
+
+pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let policy = ListFilter::of(request, "policy");
+    let list = move |view: &View| {
+        let mut roles = Role::all(view)?;
+        roles.retain(|role| policy.accepts(role.policies.iter().map(|link| &link.id)));
+        Ok(roles)
+    };
+    listed(context, request, current(context).await?, list).await
 }
 
 impl Named for Role {

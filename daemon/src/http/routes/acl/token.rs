@@ -3,7 +3,7 @@
 use super::body::{Body as Wanted, Expiry};
 use super::linked;
 use super::named::Named as _;
-use super::{answered, change, current, hash, id_in_path, id_text, listed, mode, text};
+use super::{ListFilter, answered, change, current, hash, id_in_path, id_text, listed, mode, text};
 use crate::cluster::identity::{AuthorityError, SecretSealer};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::body::Body;
@@ -156,8 +156,8 @@ fn purpose(accessor: [u8; 16]) -> Vec<u8> {
 
 pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let view = current(context).await?;
-    let wanted = |name: &str| request.query.given(name).map(|id| String::from_utf8_lossy(id).to_ascii_lowercase());
-    let (policy, role) = (wanted("policy"), wanted("role"));
+    let [policy, role, method, service] =
+        ["policy", "role", "authmethod", "servicename"].map(|name| ListFilter::of(request, name));
     let list = move |view: &View| {
         let mut accessors: Vec<[u8; 16]> = view.acl_tokens()?.iter().map(|row| row.value.accessor).collect();
         if !accessors.contains(&ANONYMOUS) {
@@ -166,10 +166,11 @@ pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResu
         let mut tokens = Vec::new();
         for accessor in accessors {
             let Some((token, _)) = find(view, accessor)? else { continue };
-            let has = |links: &[Link], id: &Option<String>| {
-                id.as_ref().is_none_or(|id| links.iter().any(|link| link.id == *id))
-            };
-            if has(&token.policies, &policy) && has(&token.roles, &role) {
+            if policy.accepts(token.policies.iter().map(|link| &link.id))
+                && role.accepts(token.roles.iter().map(|link| &link.id))
+                && method.accepts([&token.auth_method])
+                && service.accepts(token.service_identities.iter().map(|identity| &identity.service_name))
+            {
                 tokens.push(Token { secret_id: String::new(), ..token });
             }
         }
