@@ -72,6 +72,9 @@ impl Object<'_> for CheckOfService {
     fn members(&mut self, list: &mut Members<'_>) {
         list.member("CheckID", &mut self.0.check_id, "Distinguishes the checks of one host.");
         list.in_files("ID", &mut self.0.id);
+        // As in Consul, neither has an effect: the check belongs to the service around it.
+        list.in_files("ServiceID", &mut String::new());
+        list.in_files("Token", &mut String::new());
         self.0.members(list);
     }
 }

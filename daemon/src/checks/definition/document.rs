@@ -194,7 +194,7 @@ fn of_hcl(text: &str) -> Result<Converted, Unreadable> {
     Ok(to)
 }
 
-/// Writes an object. Blocks with the same name become a list. If other values share a name, the last one counts.
+/// Writes an object. Blocks and lists with the same name are joined into one list. If other values share a name, the last one counts.
 fn hcl_object(to: &mut Converted, members: &[(String, hcl::Value)]) -> Result<(), Unreadable> {
     let mut named: BTreeMap<&str, Vec<&hcl::Value>> = BTreeMap::new();
     for (name, value) in members {
@@ -202,12 +202,21 @@ fn hcl_object(to: &mut Converted, members: &[(String, hcl::Value)]) -> Result<()
     }
     to.enclosed(*b"{}", named, |to, (name, values)| {
         to.name(name);
-        let are_blocks = values.iter().all(|value| matches!(value.kind, hcl::Kind::Object(_)));
-        match values.as_slice() {
-            [.., last] if values.len() == 1 || !are_blocks => hcl_value(to, last),
-            blocks => to.enclosed(*b"[]", blocks, |to, block| hcl_value(to, block)),
+        let parts: Option<Vec<_>> = values.iter().copied().map(hcl_elements).collect();
+        match (values.as_slice(), parts) {
+            ([last], _) | ([.., last], None) => hcl_value(to, last),
+            (_, parts) => to.enclosed(*b"[]", parts.into_iter().flatten().flatten(), hcl_value),
         }
     })
+}
+
+/// Returns what a block or a list adds to a joined list; `None`: the value is neither.
+fn hcl_elements(value: &hcl::Value) -> Option<&[hcl::Value]> {
+    match &value.kind {
+        hcl::Kind::List(elements) => Some(elements),
+        hcl::Kind::Object(_) => Some(std::slice::from_ref(value)),
+        hcl::Kind::Null | hcl::Kind::Flag(_) | hcl::Kind::Integer(_) | hcl::Kind::Float(_) | hcl::Kind::Text(_) => None,
+    }
 }
 
 fn hcl_value(to: &mut Converted, value: &hcl::Value) -> Result<(), Unreadable> {

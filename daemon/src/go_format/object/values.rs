@@ -66,6 +66,9 @@ integer!(u16, { "type": "integer", "minimum": 0, "maximum": u16::MAX });
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Nanos(pub(crate) i64);
 
+/// In a file, a smaller number is meant as seconds or milliseconds. Programs that write files use nanoseconds.
+const FILE_NANOS_MIN: i64 = 100_000_000;
+
 /// A negative duration counts as zero.
 impl From<Nanos> for Duration {
     fn from(Nanos(nanos): Nanos) -> Duration {
@@ -76,7 +79,12 @@ impl From<Nanos> for Duration {
 impl JsonType<'_> for Nanos {
     fn read(value: Value<'_>, place: Place) -> Result<Nanos, Wrong> {
         if value.kind() == Kind::Number {
-            return i64::read(value, place).map(Nanos);
+            let nanos = i64::read(value, place)?;
+            if place.names == Names::File && nanos != 0 && nanos < FILE_NANOS_MIN {
+                let text = format!("`{}` is {nanos} without a unit; write a duration such as \"10s\"", place.name);
+                return Err(Wrong::invalid(value, text));
+            }
+            return Ok(Nanos(nanos));
         }
         let nanos = duration::parse(&String::read(value, place)?);
         nanos.map(Nanos).map_err(|why| Wrong::new(value, Why::Syntax(why)))
