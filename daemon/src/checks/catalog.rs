@@ -14,6 +14,11 @@ pub trait Catalog: Send + Sync {
     /// Returns a host with some of its services and checks. The cost does not depend on the others.
     fn part<'c>(&'c self, name: &'c str, part: &'c Part) -> BoxFuture<'c, Result<HostRows, CatalogError>>;
 
+    /// Returns whether the rows of other hosts can be read.
+    fn has_all_hosts(&self) -> bool {
+        true
+    }
+
     /// Writes a change. Returns when it is committed and this node can read it.
     fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<Written, CatalogError>>;
 

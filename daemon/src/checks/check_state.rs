@@ -35,7 +35,8 @@ pub(super) struct CheckState {
     written: tokio::sync::Mutex<InCatalog>,
     /// The deadline of a TTL check. A report of a client moves it.
     end: Mutex<Instant>,
-    extended: Notify,
+    /// Wakes the task of the check after a client has reported or written a result.
+    changed: Notify,
 }
 
 /// The result that the catalog has.
@@ -60,7 +61,7 @@ impl CheckState {
             newest: Mutex::new(written.found.clone()),
             written: tokio::sync::Mutex::new(written),
             end: Mutex::new(end),
-            extended: Notify::new(),
+            changed: Notify::new(),
         }
     }
 
@@ -72,7 +73,7 @@ impl CheckState {
         lock(&self.newest).clone()
     }
 
-    /// Adopts the result in the catalog, which another client may have changed.
+    /// Adopts the result in the catalog, which another client may have changed. The task of the check corrects it if it is wrong.
     pub(super) fn adopt(&self, row: &Row<Check<'_>>) {
         // If a write is in progress, it is newer than this row.
         let Ok(mut written) = self.written.try_lock() else { return };
@@ -84,13 +85,14 @@ impl CheckState {
         if found != written.found {
             lock(&self.newest).clone_from(&found);
             *written = InCatalog { found, index: row.modify_index.get(), due: None };
+            self.changed.notify_one();
         }
     }
 
     /// Starts the TTL again after a report of a client.
     pub(super) fn extend(&self, ttl: Duration) {
         *lock(&self.end) = Instant::now() + ttl;
-        self.extended.notify_one();
+        self.changed.notify_one();
     }
 
     /// Returns the deadline of a TTL check.
@@ -98,9 +100,9 @@ impl CheckState {
         *lock(&self.end)
     }
 
-    /// Returns when a client has reported since the previous call returned. Only the task of the check may call this.
-    pub(super) async fn extended(&self) {
-        self.extended.notified().await;
+    /// Returns when a client has reported or written a result since the previous call returned. Only the task of the check may call this.
+    pub(super) async fn changed_by_client(&self) {
+        self.changed.notified().await;
     }
 
     /// Records a new result. Returns when the catalog has its status.

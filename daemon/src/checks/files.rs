@@ -2,8 +2,13 @@
 
 use super::definition::{CheckDefinition, Document, Probe, ServiceDefinition};
 use crate::text_file;
+use nix::unistd::{User, getgrouplist};
+use rustix::fs::{Gid, Uid};
+use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use std::collections::{BTreeMap, HashSet};
+use std::ffi::CString;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 /// Everything that the files of a directory define. A file with a mistake defines nothing, but does not affect other files.
@@ -30,6 +35,22 @@ pub struct Mistake {
     pub why: String,
 }
 
+/// The beginnings of the reasons for which a file or the directory cannot be read.
+const UNREADABLE_FILE: &str = "read the file";
+const UNREADABLE_DIRECTORY: &str = "read the directory";
+
+impl Mistake {
+    /// Describes the mistake for clients of the cluster. The reason is left out if it may quote the file, which may contain secrets.
+    pub(super) fn without_content(&self) -> String {
+        let Mistake { path, line, why } = self;
+        if why.starts_with(UNREADABLE_FILE) || why.starts_with(UNREADABLE_DIRECTORY) {
+            format!("{}: cannot {why}", path.display())
+        } else {
+            format!("{}:{line}: the definition is not valid", path.display())
+        }
+    }
+}
+
 impl Definitions {
     /// Reads every `*.json`, `*.hcl` and `*.toml` file of the directory. Backup files of editors have other extensions. A directory
     /// that does not exist defines nothing.
@@ -38,9 +59,26 @@ impl Definitions {
         match files(dir) {
             Ok(files) => files.iter().for_each(|path| definitions.add_file(path)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => definitions.mistake(dir, 1, format!("read the directory: {error}")),
+            Err(error) => definitions.mistake(dir, 1, format!("{UNREADABLE_DIRECTORY}: {error}")),
         }
         definitions
+    }
+
+    /// Reads the directory as the node does. Root can read every file, so it reads as the owner of the node's data directory.
+    pub fn read_as_node(dir: &Path, data_dir: &Path) -> Definitions {
+        let is_root = rustix::process::geteuid().is_root();
+        let Some(owner) = std::fs::metadata(data_dir).ok().filter(|owner| is_root && owner.uid() != 0) else {
+            return Definitions::read(dir);
+        };
+        let read = || match switch_thread_to(owner.uid(), owner.gid()) {
+            Ok(()) => Definitions::read(dir),
+            Err(error) => {
+                let mut nothing = Definitions::default();
+                nothing.mistake(dir, 1, format!("{UNREADABLE_DIRECTORY} as user {}: {error}", owner.uid()));
+                nothing
+            }
+        };
+        std::thread::scope(|scope| scope.spawn(read).join()).expect("reading definitions does not panic")
     }
 
     fn mistake(&mut self, path: &Path, line: usize, why: String) {
@@ -51,7 +89,7 @@ impl Definitions {
         let Some(extension) = path.extension().and_then(|extension| extension.to_str()) else { return };
         let text = match text_file::read(path) {
             Ok(text) => text,
-            Err(error) => return self.mistake(path, 1, format!("read the file: {error}")),
+            Err(error) => return self.mistake(path, 1, format!("{UNREADABLE_FILE}: {error}")),
         };
         match Document::parse(extension, &text) {
             None => {}
@@ -90,6 +128,17 @@ impl Definitions {
     pub(super) fn has_script(&self, args: &[String]) -> bool {
         self.scripts.contains(args)
     }
+}
+
+/// Gives the calling thread this user with all its groups.
+fn switch_thread_to(uid: u32, gid: u32) -> io::Result<()> {
+    let groups = match User::from_uid(uid.into())? {
+        Some(user) => getgrouplist(&CString::new(user.name)?, user.gid)?,
+        None => Vec::new(),
+    };
+    set_thread_groups(&groups.iter().map(|group| Gid::from_raw(group.as_raw())).collect::<Vec<_>>())?;
+    set_thread_res_gid(None, Gid::from_raw(gid), None)?;
+    Ok(set_thread_res_uid(None, Uid::from_raw(uid), None)?)
 }
 
 /// The rows that the leader registers for each member. Files cannot define them.

@@ -28,8 +28,9 @@ pub use definition::{
 };
 pub(crate) use definition::{Document, status_word};
 pub use files::{Definitions, Mistake};
+pub(crate) use probe::may_be_of_check;
 pub use probe::{Found, Units};
-pub(crate) use rows::is_maintenance;
+pub(crate) use rows::{is_maintenance, is_own};
 
 use crate::metrics::AgentMetrics;
 use crate::shutdown::ReloadRequests;
@@ -43,7 +44,7 @@ use konsul_state::{
     CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, Origin, Registration, Row, Service,
 };
 use probe::limited;
-use rows::{Jobs, Known, NODE_MAINTENANCE, SERVICE_MAINTENANCE, is_own, maintenance};
+use rows::{Jobs, Known, NODE_MAINTENANCE, SERVICE_MAINTENANCE, maintenance};
 use runner::ProbeResources;
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -98,6 +99,8 @@ pub enum ChecksError {
          clients of the API too, \"all\""
     )]
     Scripts,
+    #[error("AliasNode {node:?} is another host; on a host without a server, an alias can only follow the host itself")]
+    OtherHost { node: String },
 }
 
 /// The agent of this host. It is cheap to clone.
@@ -272,7 +275,7 @@ impl HostChecks {
         definition: &ServiceDefinition,
         replace_checks: bool,
     ) -> Result<(), ChecksError> {
-        self.refuse_scripts(&definition.checks)?;
+        definition.checks.iter().try_for_each(|check| self.refuse_unavailable(check))?;
         let mut part = Part::service(&definition.id);
         part.checks.extend(definition.checks.iter().map(|check| check.id.clone()));
         let host = self.registered(&part).await?;
@@ -295,7 +298,7 @@ impl HostChecks {
 
     /// Registers a check of the host, or of a service on it.
     pub async fn register_check(&self, definition: &CheckDefinition) -> Result<(), ChecksError> {
-        self.refuse_scripts(std::slice::from_ref(definition))?;
+        self.refuse_unavailable(definition)?;
         let id = &definition.service_id;
         let mut part = Part::check(&definition.id);
         part.services.extend((!id.is_empty()).then(|| id.clone()));
@@ -306,17 +309,29 @@ impl HostChecks {
         let mut known = Known::of(&host)?;
         refuse_of_cluster(&known, &definition.id)?;
         if definition.status.is_some() {
-            known.0.remove(&lower(&definition.id));
+            let id = lower(&definition.id);
+            known.0.remove(&id);
+            // The status counts as a report, so it lasts for the TTL.
+            if let (Probe::Ttl(ttl), Some(live)) = (&definition.job.probe, self.live(&id)) {
+                self.shared.deadlines.extend(&id, *ttl);
+                live.extend(*ttl);
+            }
         }
         let jobs = Jobs::of([definition]);
         self.register(None, jobs.rows(&known, Origin::Agent), false, part).await
     }
 
-    fn refuse_scripts(&self, checks: &[CheckDefinition]) -> Result<(), ChecksError> {
-        let runs_program = checks.iter().any(|check| matches!(check.job.probe, Probe::Script { .. }));
-        match self.shared.config.scripts {
-            ScriptChecks::Off | ScriptChecks::Files if runs_program => Err(ChecksError::Scripts),
-            ScriptChecks::Off | ScriptChecks::Files | ScriptChecks::All => Ok(()),
+    /// Refuses a check that this host may not or cannot run.
+    fn refuse_unavailable(&self, check: &CheckDefinition) -> Result<(), ChecksError> {
+        let Home { catalog, node: own } = &self.shared.home;
+        match &check.job.probe {
+            Probe::Script { .. } if self.shared.config.scripts != ScriptChecks::All => Err(ChecksError::Scripts),
+            Probe::Alias { node, .. }
+                if !(node.is_empty() || node.eq_ignore_ascii_case(own) || catalog.has_all_hosts()) =>
+            {
+                Err(ChecksError::OtherHost { node: node.clone() })
+            }
+            _available => Ok(()),
         }
     }
 

@@ -7,8 +7,9 @@
 use super::catalog::CatalogError;
 use super::check_state::Home;
 use super::definition::{CheckDefinition, ServiceDefinition};
-use super::files::{Definitions, lower};
-use super::rows::{Jobs, Known, service};
+use super::files::{Definitions, Mistake, lower};
+use super::probe::limited;
+use super::rows::{Jobs, Known, definition_errors, service};
 use super::{ChecksError, LOOK};
 use futures_util::future::join_all;
 use konsul_state::{CatalogWrite, Check, Deregistration, HostRows, Node, Origin, Registration, Row, Service};
@@ -21,6 +22,8 @@ const TOGETHER: usize = 64;
 const GONE: u64 = 0;
 /// Maximum number of writes in one pass. Between two passes the agent handles requests of clients.
 const WRITES_MAX: usize = 512;
+/// Maximum size of the list of mistakes in the catalog.
+const MISTAKES_BYTES_MAX: usize = 4096;
 
 /// Writes the definitions in files to the catalog.
 pub(super) struct Registrar {
@@ -97,7 +100,20 @@ impl Registrar {
             let services = definitions.services.len();
             tracing::info!(services, writes, "the definitions in files were registered in the catalog");
         }
-        Ok(writes)
+        Ok(writes + self.write_mistakes(&definitions.mistakes, &found).await?)
+    }
+
+    /// Reports the mistakes in the catalog, where operators see them without the log of this host.
+    async fn write_mistakes(&mut self, mistakes: &[Mistake], found: &Found<'_>) -> Result<usize, ChecksError> {
+        let lines: Vec<String> = mistakes.iter().map(Mistake::without_content).collect();
+        let output = limited(&lines.join("\n"), MISTAKES_BYTES_MAX);
+        let check = definition_errors(&output);
+        let what = format!("check {}", check.id);
+        if mistakes.is_empty() || found.checks.has(&check) || !self.may_be_tried(&what) {
+            return Ok(0);
+        }
+        let outcome = self.register(None, vec![check]).await?;
+        Ok(usize::from(self.is_settled(what, &outcome)))
     }
 
     fn may_be_tried(&self, what: &str) -> bool {

@@ -2,6 +2,7 @@
 
 use super::definition::{CheckDefinition, ServiceDefinition};
 use super::files::lower;
+use konsul_api::catalog::DEFINITIONS_CHECK;
 use konsul_state::{Check, CheckStatus, DecodeError, HostRows, Origin, Service};
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ pub(crate) fn is_maintenance(check: &Check<'_>) -> bool {
 }
 
 /// Returns whether the agent of the host maintains this row, because it was registered with that agent.
-pub(super) fn is_own(origin: Origin) -> bool {
+pub(crate) fn is_own(origin: Origin) -> bool {
     matches!(origin, Origin::Agent | Origin::File)
 }
 
@@ -115,6 +116,20 @@ pub(super) fn maintenance<'r>(id: &'r str, service_id: &'r str, reason: &'r str)
         service_id,
         kind: "maintenance",
         origin: Origin::Agent,
+        ..Check::default()
+    }
+}
+
+/// Returns the check that reports mistakes in the files of a host. It passes, because any other status would withdraw the services that
+/// work. Like the rows of deleted definitions, it is removed when the files have no mistake.
+pub(super) fn definition_errors(output: &str) -> Check<'_> {
+    Check {
+        id: DEFINITIONS_CHECK,
+        name: "Ignored files with definitions",
+        status: CheckStatus::Passing,
+        notes: "correct these files, then run `systemctl reload konsul`; `konsuld --check-config` on the host explains each mistake",
+        output,
+        origin: Origin::File,
         ..Check::default()
     }
 }

@@ -93,8 +93,13 @@ fn tell(reported: Result<(), CatalogError>) {
 /// Reports a fixed result, for a check that is not carried out.
 pub(super) fn keep(home: Home, live: Arc<CheckState>, found: Found) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        tell(live.report(&home, found).await);
-        live.keep_written(&home).await;
+        loop {
+            tell(live.report(&home, found.clone()).await);
+            tokio::select! {
+                () = live.changed_by_client() => {}
+                () = live.keep_written(&home) => {}
+            }
+        }
     })
 }
 
@@ -172,7 +177,7 @@ async fn expire(home: Home, live: Arc<CheckState>) {
     loop {
         let end = live.end();
         let is_expired = tokio::select! {
-            () = live.extended() => false,
+            () = live.changed_by_client() => false,
             () = live.wait_until(&home, end) => true,
         };
         if !is_expired {
@@ -186,7 +191,7 @@ async fn expire(home: Home, live: Arc<CheckState>) {
         };
         tell(live.report(&home, Found::critical(output)).await);
         tokio::select! {
-            () = live.extended() => {}
+            () = live.changed_by_client() => {}
             () = live.keep_written(&home) => {}
         }
     }
@@ -226,6 +231,7 @@ async fn follow_bus(
             Some(changed) => changed,
             None => tokio::select! {
                 changed = watched.changed() => changed,
+                () = live.changed_by_client() => Ok(()),
                 () = live.wait_until(&means.home, Instant::now() + UNIT_LOOK) => Ok(()),
             },
         };
@@ -261,6 +267,7 @@ async fn follow_others(means: &ProbeResources, live: &CheckState, node: &str, se
         let pause = if name.is_none() { ABSENT_PAUSE } else { ALIAS_PAUSE };
         tokio::select! {
             () = async { changes.next().await; sleep_until(looked + pause).await } => {}
+            () = live.changed_by_client() => {}
             () = live.keep_written(&means.home) => {}
         }
     }

@@ -243,7 +243,8 @@ impl Args {
         }
         let loaded = Loaded::load(self)?;
         if self.check_config {
-            let mistakes = Definitions::read(&loaded.config().agent.services_dir).mistakes;
+            let Config { agent, storage, .. } = loaded.config();
+            let mistakes = Definitions::read_as_node(&agent.services_dir, &storage.data_dir).mistakes;
             if !mistakes.is_empty() {
                 return Err(ConfigError::Invalid {
                     problems: mistakes.into_iter().map(Problem::in_definitions).collect(),

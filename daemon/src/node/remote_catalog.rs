@@ -284,6 +284,10 @@ impl RemoteCatalog {
 }
 
 impl Catalog for RemoteCatalog {
+    fn has_all_hosts(&self) -> bool {
+        false
+    }
+
     fn host<'c>(&'c self, name: &'c str) -> BoxFuture<'c, Result<HostRows, CatalogError>> {
         Box::pin(self.read(name, |rows| Ok(rows.clone())))
     }

@@ -6,6 +6,7 @@ mod access;
 mod agent;
 mod backup;
 mod cluster;
+mod definitions;
 mod disk;
 mod failures;
 mod finding;
@@ -80,6 +81,7 @@ pub(crate) async fn run(doctor: &Doctor, context: &Context) -> anyhow::Result<Ex
     findings.extend(cluster.findings);
     let mut failures = None;
     if answers {
+        findings.extend(definitions::look(context).await);
         findings.extend(access::look(&settings, is_agent, context).await);
         findings.extend(access::join_tokens(context).await);
         failures = failures::ask(context).await.filter(|answer| !cluster.is_leaderless || failures::knows_it(answer));

@@ -1,6 +1,7 @@
 //! Runs a single probe with a timeout, and returns its result. This module does not depend on the catalog or on schedules.
 
 mod connect;
+mod descendants;
 mod grpc;
 mod http;
 mod output;
@@ -8,6 +9,7 @@ mod script;
 mod socket;
 mod systemd;
 
+pub(crate) use descendants::may_be_of_check;
 pub(super) use output::limited;
 pub use systemd::Units;
 

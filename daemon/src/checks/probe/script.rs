@@ -2,7 +2,7 @@
 //! work.
 
 use super::output::Tail;
-use super::{Found, ProbeResult, failed};
+use super::{Found, ProbeResult, descendants, failed};
 use crate::go_format::duration;
 use konsul_state::CheckStatus;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -54,6 +54,7 @@ struct Running {
 
 impl Running {
     fn start(program: &str, args: &[String]) -> io::Result<Running> {
+        descendants::mark()?;
         let (output, writer) = io::pipe()?;
         let output = pipe::Receiver::from_owned_fd(output.into())?;
         let ended = signal(SignalKind::child())?;

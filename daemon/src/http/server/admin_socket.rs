@@ -1,8 +1,11 @@
 //! Creates the admin socket if the service manager has not: a socket in the file system, for root and one group.
 
+use crate::checks::may_be_of_check;
+use crate::http::protocol::client::{Client, Process};
 use nix::unistd::Group;
 use std::fs::{self, Permissions};
 use std::io;
+use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt, chown};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -54,6 +57,16 @@ pub fn bind(path: &Path) -> Result<UnixListener, AdminSocketError> {
     }
     listener.set_nonblocking(true).map_err(failed("make non-blocking"))?;
     Ok(listener)
+}
+
+/// Returns the client for a process that has connected. The program of a check has the user of this node, and so access to the socket, but it
+/// is no administrator. It is served like a client of the HTTP port, because `konsulctl` prefers this socket.
+pub(super) fn client(process: Process) -> Client {
+    if may_be_of_check(process.uid, process.pid) {
+        Client::Remote((Ipv4Addr::LOCALHOST, 0).into())
+    } else {
+        Client::Local(process)
+    }
 }
 
 /// Calls `with` with a path to the same file that fits into the address of a socket, which has room for 107 bytes.

@@ -309,7 +309,7 @@ async fn accept_local(listener: UnixListener, server: Arc<Server>, connections: 
         match listener.accept().await {
             Ok((stream, _)) => {
                 let who = match stream.peer_cred() {
-                    Ok(who) => Client::Local(who.into()),
+                    Ok(who) => admin_socket::client(who.into()),
                     Err(error) => {
                         tracing::warn!(%error, "connection to the admin socket refused: the kernel does not report its process");
                         continue;

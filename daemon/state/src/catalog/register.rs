@@ -35,6 +35,13 @@ pub struct Registration<'a> {
 
 fields!(Registration<'a> { node, skip_node_update, service, checks, replace_checks });
 
+impl Registration<'_> {
+    /// Returns the reason why the state machine refuses this registration, regardless of the content of the catalog.
+    pub fn refusal(&self) -> Option<String> {
+        refusal(self)
+    }
+}
+
 /// Returns the reason why a registration is invalid, regardless of the content of the catalog; `None`: it is valid.
 pub(crate) fn refusal(registration: &Registration<'_>) -> Option<String> {
     let Registration { node, service, checks, .. } = registration;

@@ -196,6 +196,7 @@ impl From<ChecksError> for ApiError {
             ChecksError::NoService { .. }
             | ChecksError::OfCluster { .. }
             | ChecksError::NoTtl { .. }
+            | ChecksError::OtherHost { .. }
             | ChecksError::Scripts => ApiError::refused(error.to_string()),
         }
     }

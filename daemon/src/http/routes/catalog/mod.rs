@@ -7,6 +7,7 @@ pub(crate) mod json;
 pub(crate) mod lookup;
 pub(crate) mod member;
 pub(crate) mod own_node;
+pub(crate) mod owner;
 pub(crate) mod query;
 mod register;
 pub(crate) mod rights;

@@ -1,6 +1,7 @@
 //! Registers and removes hosts, services and checks.
 
 use super::body::{CheckBody, NodeBody, ServiceBody};
+use super::owner::ReplacedRows;
 use super::{member, rights};
 use crate::acl::Guard;
 use crate::go_format::object::{self, Members, Object};
@@ -8,7 +9,12 @@ use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::query::{check_datacenter, quoted};
 use crate::http::protocol::upload::{self, Upload};
-use konsul_state::{CatalogWrite, Deregistration, Registration, View};
+use konsul_state::{
+    CatalogOp, CatalogRow, CatalogVerb, CatalogWrite, Check, Deregistration, Registration, TxnFailure, TxnOp, View,
+};
+
+/// How often a registration is tried if the host changes the same rows at the same time.
+const TRIES_MAX: u32 = 20;
 
 pub(super) async fn register(context: &Context, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let text = upload::read(body, context.txn_limit()).await?;
@@ -28,10 +34,54 @@ pub(super) async fn register(context: &Context, api_request: &ApiRequest<'_>, bo
         let wrong = rights::new_identities(context, api_request, &[&registration.node]).await?;
         wrong.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))?;
     }
-    let wanted = CatalogWrite::Register(request.registration());
-    let allows = |guard: &Guard, view: &View| rights::register(guard, view, &request.registration());
-    context.changes(api_request).propose(&wanted, allows).await?;
+    write(context, api_request, &registration, is_kept).await?;
     Ok(api_request.json(b"true".to_vec()))
+}
+
+/// Proposes the registration. On a host of the cluster it becomes a transaction, which keeps the owners of rows. `keeps_node`: the row of the
+/// host exists and stays unchanged.
+async fn write(
+    context: &Context,
+    request: &ApiRequest<'_>,
+    wanted: &Registration<'_>,
+    keeps_node: bool,
+) -> Result<(), ApiError> {
+    if let Some(why) = wanted.refusal() {
+        return Err(ApiError::refused(why));
+    }
+    let allows = |guard: &Guard, view: &View| rights::register(guard, view, wanted);
+    let changes = context.changes(request);
+    let ops = operations(wanted, keeps_node);
+    for _ in 0..TRIES_MAX {
+        let replaced = ReplacedRows::read(context, &ops).await?;
+        if replaced.is_empty() {
+            return changes.propose(&CatalogWrite::Register(wanted.clone()), allows).await.map(drop);
+        }
+        let txn = replaced.txn(&ops)?;
+        if let Some(answer) = txn.answer(changes.propose(&txn.ops, allows).await?.outcome) {
+            return answer.map(drop).map_err(refusal);
+        }
+    }
+    Err(ApiError::conflict("the host repeatedly changes the same rows; nothing was written, try again".to_owned()))
+}
+
+fn operations<'r>(wanted: &Registration<'r>, keeps_node: bool) -> Vec<TxnOp<'r>> {
+    let node = wanted.node.name;
+    let host = (!keeps_node).then(|| CatalogRow::Node(wanted.node.clone()));
+    let service = wanted.service.clone().map(|service| CatalogRow::Service { node, service });
+    let checks = wanted.checks.iter().map(|check| CatalogRow::Check(Check { node, ..check.clone() }));
+    let rows = host.into_iter().chain(service).chain(checks);
+    rows.map(|row| TxnOp::Catalog(CatalogOp { verb: CatalogVerb::Set, row })).collect()
+}
+
+/// Returns the first failure of a transaction with the text that a registration has for it.
+fn refusal(failures: Vec<TxnFailure>) -> ApiError {
+    let what = failures.into_iter().next().map(|failure| failure.what).unwrap_or_default();
+    ApiError::refused(if what.starts_with("Missing service") {
+        format!("failed inserting check: {what}")
+    } else {
+        what
+    })
 }
 
 pub(super) async fn deregister(context: &Context, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {

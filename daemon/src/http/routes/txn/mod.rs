@@ -17,6 +17,7 @@ use crate::http::protocol::upload::{self, Upload};
 use crate::http::read::large::{Cost, PIECE_BYTES, SharedView};
 use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Reads, RequestBody, Route, RouteBuilder, Writes};
 use crate::http::routes::catalog::member;
+use crate::http::routes::catalog::owner::ReplacedRows;
 use crate::http::routes::kv::command_cost;
 use crate::raft::{Consistency, ProposeError};
 use hyper::header::CONTENT_TYPE;
@@ -36,7 +37,7 @@ pub(crate) const ROUTES: &[Route] =
 
 /// Up to this size of its results, a transaction may share its log entry with others.
 const GROUPED_RESULT_BYTES_MAX: usize = 64 << 10;
-/// How often a transaction is tried if the key of a `get-or-empty` is created or deleted at the same time.
+/// How often a transaction is tried if the key of a `get-or-empty` is created or deleted, or a host changes a written row, at the same time.
 const TRIES_MAX: u32 = 20;
 /// How long this node may take to apply the entry that revealed such a change.
 const APPLY_MAX: Duration = Duration::from_secs(1);
@@ -86,7 +87,7 @@ async fn write(context: &Context, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> A
         }
     }
     let text =
-        "other clients repeatedly create and delete keys of `get-or-empty`; nothing was written, try again".to_owned();
+        "other clients repeatedly change keys of `get-or-empty`, or services and checks of this transaction; nothing was written, try again".to_owned();
     Err(ApiError::conflict(text))
 }
 
@@ -115,7 +116,7 @@ async fn resolved<'o>(context: &Context, planned: &[Planned<'o>]) -> Result<Vec<
 }
 
 /// Proposes the transaction and returns its result. Returns `None` if it had no effect because the key of a `get-or-empty` was created or
-/// deleted meanwhile.
+/// deleted meanwhile, or because a service or check that it replaces has changed.
 async fn propose(
     context: &Context,
     request: &ApiRequest<'_>,
@@ -137,11 +138,14 @@ async fn propose(
         if failures.is_empty() { Ok(()) } else { Err(Stop::Denied(failures)) }
     };
     let changes = context.changes(request);
-    let proposed = changes.propose_sharing(&ops, may_share, may_all);
+    let replaced = ReplacedRows::read(context, &ops).await?;
+    let txn = replaced.txn(&ops).map_err(ApiError::from)?;
+    let proposed = changes.propose_sharing(&txn.ops, may_share, may_all);
     let writes = ops.iter().filter_map(|op| if let TxnOp::Write(write) = op { Some(write) } else { None });
     let trees = audited::deleted_trees(writes);
     let committed = audited::deleting(context, request, &trees, proposed, |done| done.outcome.is_ok()).await?;
-    let mut failures = match committed.outcome {
+    let Some(outcome) = txn.answer(committed.outcome) else { return Ok(None) };
+    let mut failures = match outcome {
         Ok(results) => {
             let guard = context.guard(request)?;
             let mut results = answer::with_empty(results, planned, &ops);

@@ -1,0 +1,168 @@
+//! Keeps the owner and the job of a service or check that a client writes through the catalog. Without them, its host would neither run the
+//! check nor deregister the row.
+//!
+//! The state machine replaces whole rows. So this module copies these fields from the stored row, and turns the write into a transaction that
+//! fails if that row has changed since it was read.
+
+use crate::checks::is_own;
+use crate::cluster::cluster_host::ClusterHost;
+use crate::http::context::Context;
+use crate::http::protocol::error::ApiError;
+use crate::raft::Consistency;
+use konsul_state::{
+    CatalogOp, CatalogRow, CatalogVerb, DecodeError, HostRows, StateError, TxnAnswer, TxnFailure, TxnOp, View,
+};
+
+/// The end of the error of a `cas` whose row has another index.
+const STALE: &str = "index is stale";
+
+/// For each operation, the row that it replaces; `None`: it writes no service or check on a host of the cluster.
+pub(crate) struct ReplacedRows(Vec<Option<HostRows>>);
+
+/// A transaction that keeps owners and jobs.
+pub(crate) struct KeepingTxn<'o> {
+    /// The conditions, followed by the operations of the client.
+    pub(crate) ops: Vec<TxnOp<'o>>,
+    /// The number of conditions. Each writes a stored row unchanged, if it still has its index.
+    conditions: usize,
+    /// The positions of the operations that fail if their row was created meanwhile.
+    creations: Vec<usize>,
+}
+
+impl ReplacedRows {
+    /// Reads the rows. Only hosts of the cluster own rows, so writes about other hosts do not wait for the leader here.
+    pub(crate) async fn read(context: &Context, ops: &[TxnOp<'_>]) -> Result<ReplacedRows, ApiError> {
+        let consensus = &context.cluster.consensus;
+        let read =
+            |view: &View| ReplacedRows::of(view, ops, |host| Ok(ClusterHost::find(consensus, view, host)?.is_some()));
+        if !ops.iter().any(|op| written(op).is_some()) {
+            return Ok(ReplacedRows(Vec::new()));
+        }
+        let local = read(&consensus.state().view()?)?;
+        if local.is_empty() { Ok(local) } else { Ok(read(&context.view(Consistency::Leader).await?)?) }
+    }
+
+    fn of(
+        view: &View,
+        ops: &[TxnOp<'_>],
+        is_of_cluster: impl Fn(&str) -> Result<bool, StateError>,
+    ) -> Result<ReplacedRows, StateError> {
+        let replaced = |op| match written(op) {
+            Some(CatalogRow::Service { node, service }) if is_of_cluster(node)? => {
+                view.host_part(node, &[service.id], &[]).map(Some)
+            }
+            Some(CatalogRow::Check(check)) if is_of_cluster(check.node)? => {
+                view.host_part(check.node, &[], &[check.id]).map(Some)
+            }
+            Some(_) | None => Ok(None),
+        };
+        ops.iter().map(replaced).collect::<Result<_, _>>().map(ReplacedRows)
+    }
+
+    /// Returns whether no operation can replace a row that has an owner.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.iter().all(Option::is_none)
+    }
+
+    /// Returns the transaction for the operations whose rows were read.
+    pub(crate) fn txn<'o>(&'o self, wanted: &[TxnOp<'o>]) -> Result<KeepingTxn<'o>, DecodeError> {
+        let mut ops = wanted.to_vec();
+        // They come first, because an operation may change the rows of later ones: checks contain the tags of their service.
+        let mut conditions = Vec::new();
+        let mut creations = Vec::new();
+        for (at, (op, host)) in ops.iter_mut().zip(&self.0).enumerate() {
+            let (TxnOp::Catalog(op), Some(host)) = (op, host) else { continue };
+            let mut earlier = wanted[..at].iter().filter_map(catalog_op);
+            match unchanged(host, &op.row)? {
+                Some(stored) => {
+                    if !earlier.any(|earlier| deletes(earlier, &stored.row)) {
+                        keep_owner(&mut op.row, &stored.row);
+                    }
+                    conditions.push(TxnOp::Catalog(stored));
+                }
+                None if op.verb == CatalogVerb::Set
+                    && !earlier.any(|earlier| earlier.verb != CatalogVerb::Get && is_same(&earlier.row, &op.row)) =>
+                {
+                    op.verb = CatalogVerb::Cas(0);
+                    creations.push(at);
+                }
+                None => {}
+            }
+        }
+        Ok(KeepingTxn { conditions: conditions.len(), ops: [conditions, ops].concat(), creations })
+    }
+}
+
+impl KeepingTxn<'_> {
+    /// Returns the answer to the operations of the client; `None`: a row has changed since it was read, and nothing was written.
+    pub(crate) fn answer(&self, answer: TxnAnswer) -> Option<TxnAnswer> {
+        let of_client = |TxnFailure { op, what }| {
+            let at = usize::try_from(op).ok()?.checked_sub(self.conditions)?;
+            let was_created = self.creations.contains(&at) && what.ends_with(STALE);
+            (!was_created).then_some(TxnFailure { op: u32::try_from(at).ok()?, what })
+        };
+        match answer {
+            Ok(results) => Some(Ok(results.into_iter().skip(self.conditions).collect())),
+            Err(failures) => failures.into_iter().map(of_client).collect::<Option<_>>().map(Err),
+        }
+    }
+}
+
+fn catalog_op<'r, 'o>(op: &'r TxnOp<'o>) -> Option<&'r CatalogOp<'o>> {
+    if let TxnOp::Catalog(op) = op { Some(op) } else { None }
+}
+
+/// Returns the row of the catalog that the operation writes.
+fn written<'r, 'o>(op: &'r TxnOp<'o>) -> Option<&'r CatalogRow<'o>> {
+    catalog_op(op).filter(|op| matches!(op.verb, CatalogVerb::Set | CatalogVerb::Cas(_))).map(|op| &op.row)
+}
+
+/// Returns an operation that changes nothing and requires the stored version of this row; `None`: the row does not exist.
+fn unchanged<'o>(host: &'o HostRows, row: &CatalogRow<'o>) -> Result<Option<CatalogOp<'o>>, DecodeError> {
+    let stored = match row {
+        CatalogRow::Service { node, .. } => {
+            host.services()?.pop().map(|it| (it.modify_index, CatalogRow::Service { node, service: it.value }))
+        }
+        CatalogRow::Check(_) => host.checks()?.pop().map(|it| (it.modify_index, CatalogRow::Check(it.value))),
+        CatalogRow::Node(_) => None,
+    };
+    Ok(stored.map(|(index, row)| CatalogOp { verb: CatalogVerb::Cas(index.get()), row }))
+}
+
+fn keep_owner<'o>(wanted: &mut CatalogRow<'o>, stored: &CatalogRow<'o>) {
+    match (wanted, stored) {
+        (CatalogRow::Service { service, .. }, CatalogRow::Service { service: stored, .. }) if is_own(stored.origin) => {
+            service.origin = stored.origin;
+        }
+        (CatalogRow::Check(check), CatalogRow::Check(stored)) if is_own(stored.origin) => {
+            check.origin = stored.origin;
+            check.job = stored.job;
+            check.kind = stored.kind;
+        }
+        _ => {}
+    }
+}
+
+/// Returns whether the operation deletes this row, or the service that it belongs to.
+fn deletes(op: &CatalogOp<'_>, row: &CatalogRow<'_>) -> bool {
+    let is_deleted = match (&op.row, row) {
+        (CatalogRow::Service { node, service }, CatalogRow::Check(check)) => {
+            node.eq_ignore_ascii_case(check.node) && service.id.eq_ignore_ascii_case(check.service_id)
+        }
+        (deleted, row) => is_same(deleted, row),
+    };
+    is_deleted && matches!(op.verb, CatalogVerb::Delete | CatalogVerb::DeleteCas(_))
+}
+
+/// Returns whether both are the same service, or the same check.
+fn is_same(a: &CatalogRow<'_>, b: &CatalogRow<'_>) -> bool {
+    match (a, b) {
+        (CatalogRow::Service { node, service }, CatalogRow::Service { node: other_node, service: other }) => {
+            node.eq_ignore_ascii_case(other_node) && service.id.eq_ignore_ascii_case(other.id)
+        }
+        (CatalogRow::Check(check), CatalogRow::Check(other)) => {
+            check.node.eq_ignore_ascii_case(other.node) && check.id.eq_ignore_ascii_case(other.id)
+        }
+        _ => false,
+    }
+}
