@@ -203,3 +203,34 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteFirst<S> {
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    /// Returns the request that a server receives which has responded before the client began.
+    async fn sent(method: &str, body: &'static str) -> String {
+        let (stream, mut server) = tokio::io::duplex(4096);
+        server.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.unwrap();
+        let request = hyper::Request::builder().method(method).body(Full::from(body)).unwrap();
+        let status = exchange(&http1::Builder::new(), stream, request, |reply| async move { reply.status() }).await;
+        assert_eq!(status.unwrap(), 200);
+        let mut sent = String::new();
+        server.read_to_string(&mut sent).await.unwrap();
+        sent
+    }
+
+    #[tokio::test]
+    async fn a_server_may_respond_before_it_reads_the_request() {
+        assert_eq!(sent("GET", "").await, "GET / HTTP/1.1\r\n\r\n");
+    }
+
+    #[tokio::test]
+    async fn a_method_with_a_body_names_its_length_even_if_it_is_empty() {
+        for (method, body) in [("POST", ""), ("PUT", ""), ("PATCH", ""), ("POST", "ab")] {
+            let expected = format!("{method} / HTTP/1.1\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+            assert_eq!(sent(method, body).await, expected);
+        }
+    }
+}

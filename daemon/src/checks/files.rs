@@ -206,4 +206,20 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Definitions::read(&dir.path().join("none")), Definitions::default());
     }
+
+    #[test]
+    fn a_file_that_the_node_cannot_read_is_a_mistake_also_for_root() {
+        use std::os::unix::fs::{PermissionsExt as _, chown};
+        let [dir, data_dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let file = dir.path().join("a.json");
+        std::fs::write(&file, "{}").unwrap();
+        std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
+        std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o000)).unwrap();
+        if rustix::process::geteuid().is_root() {
+            chown(data_dir.path(), Some(65_534), Some(65_534)).unwrap();
+        }
+        let mistakes = Definitions::read_as_node(dir.path(), data_dir.path()).mistakes;
+        let shown = mistakes[0].without_content();
+        assert!(shown.contains("cannot read the") && shown.contains("Permission denied"), "{shown}");
+    }
 }

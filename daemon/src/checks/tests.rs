@@ -205,10 +205,14 @@ async fn files_are_a_desired_state() {
     until("the right file is used", || state.scratch.store().view().unwrap().service("n1", "other").unwrap().is_some())
         .await;
     assert_eq!(port(), Some(5432));
+    let errors = || state.status(konsul_api::catalog::DEFINITIONS_CHECK);
+    let named = (CheckStatus::Passing, format!("{}:3: the definition is not valid", file.display()));
+    until("the catalog names the file", || errors().as_ref() == Some(&named)).await;
 
     std::fs::write(&file, "service {\n  name = \"db\"\n  port = 5433\n  check {\n    ttl = \"1h\"\n  }\n}\n").unwrap();
     assert!(running.agent.reload().is_empty());
     until("the port changes", || port() == Some(5433)).await;
+    until("the mistake is gone", || errors().is_none()).await;
     assert_eq!(state.status("service:db").unwrap().0, CheckStatus::Passing, "the check keeps its status");
 
     std::fs::remove_file(&file).unwrap();
@@ -399,5 +403,21 @@ async fn clients_cannot_register_the_check_of_the_member() {
     let web = service(r#"{"Name":"web","Check":{"CheckID":"SerfHealth","TTL":"1h"}}"#);
     let refused = running.agent.register_service(&web, false).await.unwrap_err();
     assert!(matches!(refused, ChecksError::OfCluster { .. }), "{refused}");
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_wrong_status_that_a_client_wrote_to_the_catalog_is_corrected() {
+    let state = OneState::with_host();
+    let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    for (id, target) in [("ttl", r#""TTL":"10ms""#), ("alias", r#""AliasService":"none""#)] {
+        let check = CheckDefinition::parse(format!(r#"{{"Name":"{id}",{target}}}"#).as_bytes()).unwrap();
+        running.agent.register_check(&check).await.unwrap();
+        let fails = || state.status(id).is_some_and(|found| found.0 == CheckStatus::Critical && !found.1.is_empty());
+        until("it fails", fails).await;
+        let report = konsul_state::CheckReport { node: "n1", check_id: id, status: CheckStatus::Passing, output: "" };
+        state.write(&CatalogWrite::Report(report)).await.unwrap();
+        until(&format!("{id} fails again"), fails).await;
+    }
     running.stop().await;
 }

@@ -286,6 +286,30 @@ fn a_host_with_addresses_of_both_families_has_records_of_both() {
 }
 
 #[test]
+fn each_instance_whose_address_is_a_name_gets_clients() {
+    let instance = |name: &str| json!({ "Node": name, "Address": "10.0.0.9", "Service": { "ID": "db", "Service": "db", "Address": name } });
+    let server = Server::new(["a.example", "b.example", "c.example"].map(instance));
+    let answers: std::collections::BTreeSet<_> = (0..100).map(|_| server.answers("db.service.consul", "A")).collect();
+    assert_eq!(answers.iter().map(Vec::len).collect::<Vec<_>>(), [1, 1, 1], "{answers:?}");
+}
+
+#[test]
+fn an_instance_is_found_at_its_tagged_address_and_at_a_mapped_one() {
+    let server = Server::new([]);
+    for (name, address) in [("tagged", ""), ("mapped", "::ffff:10.0.0.1")] {
+        let tagged_addresses = Some(vec![("lan_ipv6", "fd00::1", 80)]);
+        server.apply(&Command::Catalog(CatalogWrite::Register(Registration {
+            node: Node { name: "n1", address: "10.0.0.1", ..Node::default() },
+            service: Some(Service { id: name, name, address, tagged_addresses, ..Service::default() }),
+            ..Registration::default()
+        })));
+        let name = format!("{name}.service.consul");
+        assert_eq!(server.answers(&name, "A"), [format!("{name}. 0 A 10.0.0.1")]);
+        assert_eq!(server.answers(&name, "AAAA"), [format!("{name}. 0 AAAA fd00::1")]);
+    }
+}
+
+#[test]
 fn an_alias_for_a_name_of_the_catalog_comes_with_its_addresses_and_a_circle_ends() {
     let service = |node: &str, name: &str, address: &str| json!({ "Node": node, "Address": "10.0.0.9", "Service": { "ID": name, "Service": name, "Address": address, "Port": 5 } });
     let server = Server::new([

@@ -9,6 +9,7 @@ mod agent_dns;
 mod agents;
 mod backup;
 mod catalog;
+mod checks;
 mod crash;
 mod lock_command;
 mod redirects;

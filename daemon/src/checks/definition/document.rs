@@ -269,6 +269,9 @@ mod tests {
         };
         assert_eq!(names("json", r#"{"services":[{"name":"a"},{"name":"b"}]}"#), ["a", "b"]);
         assert_eq!(names("hcl", "service {\n name = \"a\"\n}\nservice {\n name = \"b\"\n}\n"), ["a", "b"]);
+        let lists =
+            r#"services = [{ name = "a" }] services { name = "b" } services = [{ name = "c" }, { name = "d" }]"#;
+        assert_eq!(names("hcl", lists), ["a", "b", "c", "d"]);
         assert_eq!(names("toml", "[[services]]\nname = \"a\"\n[[services]]\nname = \"b\"\n"), ["a", "b"]);
     }
 
@@ -335,5 +338,27 @@ mod tests {
         }
         assert!(parse("toml", "a = 1\nb = \n").unwrap_err().starts_with("2: not valid TOML: "));
         assert!(parse("hcl", "service {\n  name\n}\n").unwrap_err().contains(": not valid HCL: "));
+    }
+
+    #[test]
+    fn the_check_of_a_service_may_have_a_token_and_a_service_id() {
+        let text = r#"service { name = "a" check { ttl = "1m" token = "t" service_id = "a" } }"#;
+        assert_eq!(parse("hcl", text).unwrap().services[0].checks[0].service_id, "a");
+    }
+
+    #[test]
+    fn a_duration_without_a_unit_is_refused_unless_it_can_only_be_nanoseconds() {
+        let ttl = |number: &str| parse("hcl", &format!("check {{\n name = \"a\"\n ttl = {number}\n}}"));
+        for number in ["30", "30000", "-1"] {
+            let expected = format!("3: `TTL` is {number} without a unit; write a duration such as \"10s\"");
+            assert_eq!(ttl(number).unwrap_err(), expected);
+        }
+        assert_eq!(ttl("30000000000").unwrap(), ttl("\"30s\"").unwrap());
+    }
+
+    #[test]
+    fn a_sidecar_with_default_settings_is_refused() {
+        let refused = parse("hcl", r#"service { name = "a" connect { sidecar_service {} } }"#).unwrap_err();
+        assert_eq!(refused, "1: Connect is not supported; leave it out");
     }
 }

@@ -4,6 +4,8 @@ use super::*;
 use crate::checks::definition::{HttpProbe, Thresholds};
 use bytes::Bytes;
 use hyper::{Response, StatusCode};
+use rustls::pki_types::CertificateDer;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -280,4 +282,87 @@ async fn a_script_is_judged_by_its_exit_code_and_killed_when_it_takes_too_long()
     assert_eq!(found(slow).await, (CheckStatus::Critical, expected.to_owned()));
     let none = found(job(Probe::Script { args: vec!["/nonexistent".to_owned()] })).await;
     assert!(none.0 == CheckStatus::Critical && none.1.starts_with("run /nonexistent: "), "{none:?}");
+}
+
+#[tokio::test]
+async fn a_redirect_to_another_port_names_that_port_as_its_host() {
+    let target = serve(|mut stream| async move {
+        let mut request = [0; 4096];
+        let length = stream.read(&mut request).await.unwrap();
+        stream.write_all(&[b"HTTP/1.1 200 OK\r\n\r\n", &request[..length]].concat()).await.unwrap();
+    })
+    .await;
+    let moved = format!("HTTP/1.1 302 Found\r\nLocation: http://{target}/\r\nContent-Length: 0\r\n\r\n");
+    let first = serve(move |mut stream| {
+        let moved = moved.clone();
+        async move {
+            assert!(stream.read(&mut [0; 4096]).await.unwrap() > 0);
+            stream.write_all(moved.as_bytes()).await.unwrap();
+        }
+    })
+    .await;
+    let (_, output) = found(job(Probe::Http(Box::new(http(format!("http://{first}/")))))).await;
+    assert!(output.contains(&format!("host: {target}\r\n")), "{output}");
+}
+
+/// Starts a TLS server that presents this certificate and signs with this key, which need not belong together.
+async fn serve_tls(certificate: CertificateDer<'static>, key: &rcgen::KeyPair) -> String {
+    let provider = crate::tls::provider();
+    let key = provider.key_provider.load_private_key(key.serialize_der().try_into().unwrap()).unwrap();
+    let presented = SingleCertAndKey::from(CertifiedKey::new(vec![certificate], key));
+    let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    let config = config.with_no_client_auth().with_cert_resolver(Arc::new(presented));
+    let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+    serve(move |stream| {
+        let accepted = acceptor.accept(stream);
+        async move { drop(accepted.await) }
+    })
+    .await
+}
+
+#[tokio::test]
+async fn without_verification_the_certificate_is_not_even_parsed() {
+    let address = serve_tls(b"no version of X.509".to_vec().into(), &rcgen::KeyPair::generate().unwrap()).await;
+    let tls = Some(Tls { skip_verify: true, server_name: String::new() });
+    let (status, output) = found(job(Probe::Tcp { address, tls })).await;
+    assert_eq!(status, CheckStatus::Passing, "{output}");
+}
+
+#[tokio::test]
+async fn a_trusted_self_signed_certificate_needs_its_name_its_dates_and_its_key() {
+    let [key, other_key] = [(); 2].map(|()| rcgen::KeyPair::generate().unwrap());
+    let certificate = |last_year| {
+        let mut params = rcgen::CertificateParams::new(["shop".to_owned()]).unwrap();
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
+        params.self_signed(&key).unwrap().der().clone()
+    };
+    let [valid, expired, unknown] = [2999, 2001, 2998].map(certificate);
+    for (at, (presented, key, name, is_accepted)) in [
+        (&valid, &key, "shop", true),
+        (&valid, &key, "bank", false),
+        (&valid, &other_key, "shop", false),
+        (&expired, &key, "shop", false),
+        (&unknown, &key, "shop", false),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let stream = tokio::net::TcpStream::connect(serve_tls(presented.clone(), key).await).await.unwrap();
+        let trust = crate::tls::ServerTrust::These(vec![valid.clone(), expired.clone()]);
+        let connected = crate::tls::connect_to_server(name, stream, trust, b"").await;
+        assert_eq!(connected.is_ok(), is_accepted, "case {at}: {:?}", connected.err());
+    }
+}
+
+#[tokio::test]
+async fn a_server_with_ipv6_only_is_found_as_localhost_and_with_a_zone() {
+    // Some containers have no IPv6.
+    let Ok(socket) = UdpSocket::bind("[::1]:0").await else { return };
+    let port = socket.local_addr().unwrap().port();
+    for host in ["localhost", "[::1%lo]"] {
+        let udp = job(Probe::Udp { address: format!("{host}:{port}") });
+        let (status, output) = found(Job { timeout: Duration::from_millis(200), ..udp }).await;
+        assert_eq!(status, CheckStatus::Passing, "{output}");
+    }
 }

@@ -166,3 +166,115 @@ fn is_same(a: &CatalogRow<'_>, b: &CatalogRow<'_>) -> bool {
         _ => false,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::Scratch;
+    use CatalogVerb::{Cas, Delete, Set};
+    use konsul_state::{
+        Check, CheckStatus, Command, FormCluster, Index, Node, Origin, Outcome, Service, Times, VERSION_OF_SESSIONS,
+        stamp,
+    };
+
+    /// A state with the host `n1`.
+    struct State {
+        scratch: Scratch,
+        index: u64,
+        _dir: tempfile::TempDir,
+    }
+
+    impl State {
+        fn new() -> State {
+            let dir = tempfile::tempdir().unwrap();
+            let mut state = State { scratch: Scratch::make(dir.path()).unwrap(), index: 0, _dir: dir };
+            state.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_OF_SESSIONS }));
+            let row = CatalogRow::Node(Node { name: "n1", address: "10.0.0.1", ..Node::default() });
+            state.write(&[TxnOp::Catalog(CatalogOp { verb: Set, row })]).unwrap();
+            state
+        }
+
+        fn apply(&mut self, command: &Command<'_>) -> Outcome {
+            self.index += 1;
+            let mut bytes = Vec::new();
+            command.encode(&mut bytes);
+            let mut batch = self.scratch.store().batch().unwrap();
+            let outcome = batch.apply(Index::new(self.index), &stamp(Times::default(), &bytes)).unwrap();
+            batch.commit().unwrap();
+            outcome
+        }
+
+        fn write(&mut self, ops: &[TxnOp<'_>]) -> TxnAnswer {
+            let Outcome::Txn(answer) = self.apply(&Command::Txn(ops.to_vec())) else { panic!("{ops:?}") };
+            answer
+        }
+
+        /// Writes as a client. The host makes the changes in `meanwhile` after the rows were read.
+        fn keeping(&mut self, ops: &[TxnOp<'_>], meanwhile: &[TxnOp<'_>]) -> Option<TxnAnswer> {
+            let replaced = ReplacedRows::of(&self.scratch.store().view().unwrap(), ops, |_| Ok(true)).unwrap();
+            self.write(meanwhile).unwrap();
+            let txn = replaced.txn(ops).unwrap();
+            txn.answer(self.write(&txn.ops))
+        }
+
+        /// Returns the owner of the service, and the owner and the job of the check.
+        fn owners(&self) -> (Origin, Origin, String) {
+            let view = self.scratch.store().view().unwrap();
+            let check = view.check("n1", "c").unwrap().unwrap().value;
+            (view.service("n1", "db").unwrap().unwrap().value.origin, check.origin, check.job.to_owned())
+        }
+    }
+
+    fn service(verb: CatalogVerb, tag: &str, origin: Origin) -> TxnOp<'_> {
+        let service = Service { id: "db", name: "db", tags: Some(vec![tag]), origin, ..Service::default() };
+        TxnOp::Catalog(CatalogOp { verb, row: CatalogRow::Service { node: "n1", service } })
+    }
+
+    fn check(verb: CatalogVerb, job: &str, origin: Origin) -> TxnOp<'_> {
+        let status = if job.is_empty() { CheckStatus::Passing } else { CheckStatus::Critical };
+        let check = Check { node: "n1", id: "c", service_id: "db", status, job, origin, ..Check::default() };
+        TxnOp::Catalog(CatalogOp { verb, row: CatalogRow::Check(check) })
+    }
+
+    fn of_host(job: &str) -> [TxnOp<'_>; 2] {
+        [service(Set, "replica", Origin::File), check(Set, job, Origin::Agent)]
+    }
+
+    fn of_client() -> [TxnOp<'static>; 2] {
+        [service(Set, "primary", Origin::Catalog), check(Set, "", Origin::Catalog)]
+    }
+
+    #[test]
+    fn a_write_keeps_owner_and_job_and_returns_only_the_results_of_the_client() {
+        let mut state = State::new();
+        state.write(&of_host("job")).unwrap();
+        let twice = [of_client(), of_client()].concat();
+        assert_eq!(state.keeping(&twice, &[]).unwrap().unwrap().len(), 4);
+        assert_eq!(state.owners(), (Origin::File, Origin::Agent, "job".to_owned()));
+        let stale = [service(Set, "a", Origin::Catalog), check(Cas(1), "", Origin::Catalog)];
+        let failures = state.keeping(&stale, &[]).unwrap().unwrap_err();
+        assert_eq!(failures.iter().map(|failure| failure.op).collect::<Vec<_>>(), [1]);
+    }
+
+    #[test]
+    fn a_write_is_repeated_if_the_host_creates_or_changes_the_row_meanwhile() {
+        let mut state = State::new();
+        for job in ["created", "changed"] {
+            assert!(state.keeping(&of_client(), &of_host(job)).is_none(), "{job}");
+            assert_eq!(state.owners(), (Origin::File, Origin::Agent, job.to_owned()));
+        }
+        assert!(state.keeping(&of_client(), &[service(Delete, "", Origin::Catalog)]).is_none());
+    }
+
+    #[test]
+    fn new_rows_and_rows_that_the_transaction_deletes_first_belong_to_the_client() {
+        let mut state = State::new();
+        let of_catalog = (Origin::Catalog, Origin::Catalog, String::new());
+        state.keeping(&[of_client(), of_client()].concat(), &[]).unwrap().unwrap();
+        assert_eq!(state.owners(), of_catalog);
+        state.write(&of_host("job")).unwrap();
+        let anew = [&[service(Delete, "", Origin::Catalog)][..], &of_client()].concat();
+        state.keeping(&anew, &[]).unwrap().unwrap();
+        assert_eq!(state.owners(), of_catalog);
+    }
+}

@@ -1,0 +1,83 @@
+//! The services and checks of a host, together with the other parts of its node.
+
+use crate::support::wait::so;
+use crate::support::{Cluster, Node, Options, ask, konsulctl, wait_until};
+use serde_json::{Value, json};
+
+/// Starts one node that may run programs and reads its definitions from the directory of the cluster.
+fn host() -> Cluster {
+    let cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });
+    let dir = cluster.dir.join("services.d");
+    std::fs::create_dir(&dir).unwrap();
+    let section = format!("[agent]\nscript_checks = \"all\"\nservices_dir = {dir:?}\n[node]\n");
+    cluster.nodes[0].replace_in_config("[node]\n", &section);
+    cluster.nodes[0].start();
+    cluster.wait_healthy();
+    cluster
+}
+
+#[track_caller]
+fn done(node: &Node, token: &str, line: &str, body: &Value) -> Value {
+    let reply = ask(node, token, line, &if body.is_null() { String::new() } else { body.to_string() });
+    assert_eq!(reply.status, 200, "{line}: {reply}");
+    if reply.body.is_empty() { Value::Null } else { reply.json() }
+}
+
+#[test]
+fn a_service_that_a_client_changes_through_the_catalog_stays_with_its_host() {
+    let cluster = host();
+    let done = |line: &str, body: Value| done(&cluster.nodes[0], "", line, &body);
+    let service = json!({ "Service": "db", "Tags": ["primary"] });
+    let check = json!({ "Node": "n1", "CheckID": "beat", "ServiceID": "db", "Status": "passing" });
+    let registration = json!({ "Node": "n1", "Address": "10.9.9.9", "Service": service, "Check": check });
+    let txn = json!([
+        { "Service": { "Verb": "set", "Node": "n1", "Service": service } },
+        { "Check": { "Verb": "set", "Check": check } },
+    ]);
+    for (line, body) in [("PUT /v1/catalog/register", registration), ("PUT /v1/txn", txn)] {
+        done("PUT /v1/agent/service/register", json!({ "Name": "db", "Check": { "CheckID": "beat", "TTL": "1h" } }));
+        done(line, body);
+        assert_eq!(done("GET /v1/agent/services", Value::Null)["db"]["Tags"], json!(["primary"]), "{line}");
+        done("PUT /v1/agent/check/warn/beat", Value::Null);
+        done("PUT /v1/agent/service/deregister/db", Value::Null);
+        assert_eq!(done("GET /v1/catalog/service/db", Value::Null), json!([]), "{line}");
+    }
+    let orphan = json!({ "Node": "n1", "SkipNodeUpdate": true, "Check": check }).to_string();
+    let refused = ask(&cluster.nodes[0], "", "PUT /v1/catalog/register", &orphan);
+    assert!(refused.status == 500 && refused.text().contains("failed inserting check: Missing service"), "{refused}");
+}
+
+#[test]
+fn the_program_of_a_check_is_no_administrator() {
+    let cluster = host();
+    let node = &cluster.nodes[0];
+    let root = konsulctl::done(node, "acl enable");
+    let program = crate::support::ctl::konsulctl().display();
+    let command = format!("'{program}' --server '{}' acl token list", konsulctl::admin(node));
+    // The second one runs in a process whose parent has ended.
+    for (id, script) in [("child", command.clone()), ("orphan", format!("(({command}) 2>&1 &) | cat"))] {
+        let check = json!({ "Name": id, "Args": ["/bin/sh", "-c", script], "Interval": "1h" });
+        done(node, &root, "PUT /v1/agent/check/register", &check);
+        wait_until("the program is refused", || {
+            let output = done(node, &root, "GET /v1/agent/checks", &Value::Null)[id]["Output"].to_string();
+            so(output.contains("Permission denied"), output)
+        });
+    }
+    konsulctl::done(node, "acl token list");
+}
+
+#[test]
+fn the_doctor_names_a_file_that_the_node_ignores() {
+    let cluster = host();
+    let node = &cluster.nodes[0];
+    std::fs::write(cluster.dir.join("services.d/shop.json"), r#"{"service": {"name": "shop", "prot": 80}}"#).unwrap();
+    node.hang_up();
+    wait_until("the node has read the file", || {
+        let checks = done(node, "", "GET /v1/agent/checks", &Value::Null);
+        so(checks["_definition_errors"]["Status"] == "passing", checks.to_string())
+    });
+    let output = konsulctl::run(node, &format!("doctor --config {}", node.config.display()));
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.lines().any(|line| line.contains("PROBLEM") && line.contains("service definitions")), "{report}");
+    assert!(report.contains("shop.json:1"), "{report}");
+}
