@@ -1,39 +1,76 @@
 //! Shows how two values differ.
 
-use crate::output::counted;
-use konsul_api::{number::to_u64, text};
+use konsul_api::text::{hex, shown_name};
+use sha2::{Digest as _, Sha256};
+use similar::{Algorithm, DiffTag, capture_diff_slices, group_diff_ops};
 
-/// Maximum number of lines that are shown of each value.
-const SHOWN_LINES_MAX: usize = 10;
+/// Number of unchanged lines that are shown before and after a change.
+const CONTEXT_LINES: usize = 2;
 
-/// Returns the first lines that differ between the current and the old value, and how many others do. A value that is not text is only
-/// described.
-pub(crate) fn difference(now: Option<&[u8]>, old: &[u8]) -> Vec<String> {
-    let lines = |value: &[u8]| -> Vec<String> {
-        match std::str::from_utf8(value) {
-            Ok(text) => text.lines().map(str::to_owned).collect(),
-            Err(_) => vec![format!("({} bytes, not text)", value.len())],
-        }
-    };
-    let is_equal = now.is_some_and(|now| now != old && lines(now) == lines(old));
-    if is_equal {
+/// Returns every line that is removed (`-`) or added (`+`), with some unchanged lines around it. `@@ line N` follows omitted lines, and
+/// counts the lines of `before`. A binary value is only described.
+pub(crate) fn difference(before: Option<&[u8]>, after: &[u8]) -> Vec<String> {
+    let before = before.unwrap_or_default();
+    if is_binary(before) || is_binary(after) {
+        return [whole('-', before), whole('+', after)].concat();
+    }
+    let old = lines(before);
+    let new = lines(after);
+    if before != after && old.iter().map(|line| without_return(line)).eq(new.iter().map(|line| without_return(line))) {
         return vec!["(only ends of lines differ)".to_owned()];
     }
-    let (now, old): (Vec<String>, Vec<String>) = (now.map(lines).unwrap_or_default(), lines(old));
-    let start = now.iter().zip(&old).take_while(|(now, old)| now == old).count();
-    let (now, old) = (&now[start..], &old[start..]);
-    let end = now.iter().rev().zip(old.iter().rev()).take_while(|(now, old)| now == old).count();
-    let marked = |mark: char, lines: &[String]| -> Vec<String> {
-        let lines = &lines[..lines.len() - end];
-        let shown = lines.iter().take(SHOWN_LINES_MAX);
-        let mut shown: Vec<String> =
-            shown.map(|line| format!("{mark} {}", text::shown_name(line.as_bytes()))).collect();
-        if lines.len() > SHOWN_LINES_MAX {
-            shown.push(format!("{mark} … {}", counted(to_u64(lines.len() - SHOWN_LINES_MAX), "more line")));
+    let mut shown = Vec::new();
+    for group in group_diff_ops(capture_diff_slices(Algorithm::Myers, &old, &new), CONTEXT_LINES) {
+        let start = group.first().map_or(0, |op| op.old_range().start);
+        shown.extend((start > 0).then(|| format!("@@ line {}", start + 1)));
+        for (tag, removed, added) in group.iter().map(similar::DiffOp::as_tag_tuple) {
+            if tag == DiffTag::Equal {
+                shown.extend(marked(' ', &old[removed]));
+            } else {
+                shown.extend(marked('-', &old[removed]).into_iter().chain(marked('+', &new[added])));
+            }
         }
-        shown
-    };
-    [marked('-', now), marked('+', old)].concat()
+    }
+    let has_break = after.ends_with(b"\n");
+    if !old.is_empty() && !new.is_empty() && before.ends_with(b"\n") != has_break {
+        shown.push(format!("(the final line break is {})", if has_break { "added" } else { "removed" }));
+    }
+    shown
+}
+
+/// Escapes one line for a terminal. Also escapes combining accents, because `é` and `e` with an accent look the same.
+pub(crate) fn visible(line: &[u8]) -> String {
+    let is_accent = |c: char| ('\u{300}'..='\u{36f}').contains(&c);
+    let shown = shown_name(line);
+    if !shown.contains(is_accent) {
+        return shown;
+    }
+    shown.chars().map(|c| if is_accent(c) { c.escape_unicode().to_string() } else { c.to_string() }).collect()
+}
+
+/// Returns whether a value has no readable lines. Text in a code page such as Latin-1 has them.
+fn is_binary(value: &[u8]) -> bool {
+    let is_control = |byte: &u8| byte.is_ascii_control() && !byte.is_ascii_whitespace();
+    value.contains(&0) || (std::str::from_utf8(value).is_err() && value.iter().any(is_control))
+}
+
+fn lines(value: &[u8]) -> Vec<&[u8]> {
+    value.split_inclusive(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\n").unwrap_or(line)).collect()
+}
+
+fn without_return(line: &[u8]) -> &[u8] {
+    line.strip_suffix(b"\r").unwrap_or(line)
+}
+
+fn marked(mark: char, lines: &[&[u8]]) -> Vec<String> {
+    lines.iter().map(|line| format!("{mark} {}", visible(line))).collect()
+}
+
+fn whole(mark: char, value: &[u8]) -> Vec<String> {
+    if !is_binary(value) {
+        return marked(mark, &lines(value));
+    }
+    vec![format!("{mark} ({} bytes, not text, SHA-256 {}…)", value.len(), hex(&Sha256::digest(value)[..6]))]
 }
 
 #[cfg(test)]
@@ -41,18 +78,29 @@ mod tests {
     use super::difference;
 
     #[test]
-    fn only_lines_that_differ_are_shown() {
-        assert_eq!(difference(Some(b"a\nb\nc"), b"a\nB\nB2\nc"), ["- b", "+ B", "+ B2"]);
+    fn lines_that_differ_are_shown_with_their_neighbours() {
+        assert_eq!(difference(Some(b"a\nb\nc"), b"a\nB\nB2\nc"), ["  a", "- b", "+ B", "+ B2", "  c"]);
         assert_eq!(difference(None, b"a"), ["+ a"]);
         assert_eq!(difference(Some(b"a\r\nb"), b"a\nb\n"), ["(only ends of lines differ)"]);
-        assert_eq!(difference(Some(b"a\na"), b"a"), ["- a"]);
-        assert_eq!(difference(Some(b"\xff"), b"\x1b"), ["- (1 bytes, not text)", "+ \\x1b"]);
+        assert_eq!(difference(Some(b"a"), b"b\n"), ["- a", "+ b", "(the final line break is added)"]);
+        assert_eq!(difference(Some("é".as_bytes()), "e\u{301}".as_bytes()), ["- é", "+ e\\u{301}"]);
     }
 
     #[test]
-    fn of_a_long_text_only_the_beginning_is_shown() {
-        let shown = difference(Some("old\n".repeat(10_000).as_bytes()), "new\n".repeat(11).as_bytes());
-        assert_eq!(shown.len(), 22);
-        assert_eq!((shown[10].as_str(), shown[21].as_str()), ("- … 9990 more lines", "+ … 1 more line"));
+    fn every_change_of_a_long_text_is_shown() {
+        let before: String = (1..=40).map(|n| format!("{n}\n")).collect();
+        let after = before.replacen("2\n", "two\n", 1).replace("30\n", "thirty\n");
+        assert_eq!(
+            difference(Some(before.as_bytes()), after.as_bytes()).join("|"),
+            "  1|- 2|+ two|  3|  4|@@ line 28|  28|  29|- 30|+ thirty|  31|  32"
+        );
+        assert_eq!(difference(Some("old\n".repeat(10_000).as_bytes()), "new\n".repeat(11).as_bytes()).len(), 10_011);
+    }
+
+    #[test]
+    fn values_of_equal_length_that_are_not_utf8_look_different() {
+        assert_eq!(difference(Some(b"caf\xe9\nt=30"), b"caf\xe9\nt=90"), ["  caf\\xe9", "- t=30", "+ t=90"]);
+        let shown = difference(Some(b"\0\x01"), b"\0\x02");
+        assert!(shown[0].starts_with("- (2 bytes, not text") && shown[0][1..] != shown[1][1..], "{shown:?}");
     }
 }

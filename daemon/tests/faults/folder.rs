@@ -1,11 +1,14 @@
 //! `konsulctl diff` and `apply`: a folder has the configuration of the cluster.
 
+mod random;
+
 use crate::support::ask;
 use crate::support::{Cluster, Node, Options, konsulctl};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Runs konsulctl, which must end with this code, and returns what it prints to stdout and stderr.
@@ -17,7 +20,7 @@ fn ended(node: &Node, line: &str, code: i32) -> String {
     text
 }
 
-fn write(folder: &Path, name: &str, content: &str) {
+fn write(folder: &Path, name: &str, content: impl AsRef<[u8]>) {
     let path = folder.join(name);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(path, content).unwrap();
@@ -36,10 +39,7 @@ fn a_cluster_gets_all_keys_of_another_one_from_a_folder() {
     let body = json!({ "atomic": true, "ops": ops }).to_string();
     assert_eq!(ask(&from.nodes[0], "", "PUT /v1/batch", &body).status, 200);
     ended(&from.nodes[0], &format!("apply --init app {place}"), 0);
-    assert_eq!(
-        ended(&from.nodes[0], &format!("diff {place}"), 0),
-        "no difference in app/0/, app/1/, app/2/, app/3/, app/4/, 2 more folders, 5 single keys\n"
-    );
+    assert_eq!(ended(&from.nodes[0], &format!("diff {place}"), 0), "no difference in app/\n");
     let original = konsulctl::done(&from.nodes[0], "kv export");
     drop(from);
     let to = Cluster::start(1);
@@ -133,7 +133,7 @@ fn every_key_that_apply_deletes_can_be_restored() {
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().display();
     let line = |n: u32| format!("{{\"key\":\"app/{n}\",\"value\":\"eA==\"}}\n");
-    write(dir.path(), "kv/more.ndjson", &(0..12_000).map(line).collect::<String>());
+    write(dir.path(), "kv/more.ndjson", (0..12_000).map(line).collect::<String>());
     write(dir.path(), "kv/app/kept", "x\n");
     let count = || ended(node, "kv list", 0).lines().count();
     ended(node, &format!("apply {place} --yes"), 0);
@@ -191,4 +191,107 @@ fn policies_and_roles_are_written_before_keys() {
     write(dir.path(), "acl/roles/web.json", r#"{"Name": "web", "Policies": [{"Name": "web"}]}"#);
     ended(node, &format!("apply {place} --yes"), 0);
     assert!(konsulctl::done(node, "acl policy show web").contains("write"));
+}
+
+#[test]
+fn a_folder_owns_the_prefix_of_init_except_for_secrets_and_locks() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let dir = tempfile::tempdir().unwrap();
+    let place = dir.path().display();
+    for key in ["web/db/host", "web/db/port", "web/db/password", "web/old/flag", "web/job/.lock", "shop/a"] {
+        assert_eq!(ask(node, "", &format!("PUT /v1/kv/config/{key}"), "s3cret").status, 200);
+    }
+    let init = ended(node, &format!("apply --init config/web --ignore */password {place}"), 0);
+    assert!(init.starts_with("3 keys written"), "{init}");
+    write(dir.path(), "kv/config/README.md", "The keys of web.\n");
+    write(dir.path(), "kv/config/web/db/password", "CHANGEME\n");
+    fs::rename(dir.path().join("kv/config/web/old"), dir.path().join("kv/config/web/new")).unwrap();
+    let plan = ended(node, &format!("apply {place} --yes --prune --hide-values"), 0);
+    assert!(plan.starts_with("+ config/web/new/flag  (value hidden)\n- config/web/old/flag"), "{plan}");
+    let kept = ["shop/a", "web/db/host", "web/db/password", "web/db/port", "web/job/.lock", "web/new/flag"];
+    assert_eq!(konsulctl::done(node, "kv list"), kept.map(|key| format!("config/{key}")).join("\n"));
+    let history: Value = ask(node, "", "GET /v1/cluster/history/config/?recurse", "").json();
+    assert_eq!(history["changes"][0]["index"], history["changes"][1]["index"], "a rename is one change");
+
+    // A job that may not read the secret works without it, but not with a file for it.
+    konsulctl::done(node, "acl enable");
+    let rules = r#"key_prefix "config/web/" { policy = "write" } key "config/web/db/password" { policy = "deny" }"#;
+    write(dir.path(), "job.hcl", rules);
+    konsulctl::done(node, &format!("acl policy write job {place}/job.hcl"));
+    let token: Value = serde_json::from_str(&konsulctl::done(node, "acl token create --policy job --json")).unwrap();
+    let as_job = |arguments: &[&str]| {
+        let mut command = Command::new(crate::support::ctl::konsulctl());
+        command.env("KONSUL_HTTP_ADDR", format!("http://{}", node.http));
+        command.env("KONSUL_HTTP_TOKEN", token["SecretID"].as_str().unwrap());
+        command.args(arguments).arg(dir.path()).output().unwrap().status.code()
+    };
+    write(dir.path(), "kv/config/web/db/host", "db2\n");
+    assert_eq!(as_job(&["apply", "--yes", "--prune"]), Some(0));
+    assert_eq!(konsulctl::done(node, "kv get config/web/db/host"), "db2");
+    assert_eq!(konsulctl::done(node, "kv get config/web/db/password"), "s3cret");
+    fs::remove_file(dir.path().join("konsul-apply.toml")).unwrap();
+    assert_eq!(as_job(&["diff"]), Some(2));
+}
+
+#[test]
+fn a_link_is_a_difference_and_its_key_stays() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let dir = tempfile::tempdir().unwrap();
+    let place = dir.path().display();
+    write(dir.path(), "kv/app/color", "red\n");
+    std::os::unix::fs::symlink("color", dir.path().join("kv/app/shade")).unwrap();
+    konsulctl::done(node, "kv put app/shade blue");
+    assert!(ended(node, &format!("apply {place} --yes --prune=all"), 0).contains("except 1 difference"));
+    assert_eq!(konsulctl::done(node, "kv get app/shade"), "blue");
+    assert!(ended(node, &format!("diff {place} --json"), 1).contains("shade  (left out: it is a link"));
+}
+
+#[test]
+fn an_invalid_file_is_named_before_the_first_write() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    konsulctl::done(node, "acl enable");
+    let long_key = format!("kv/{}k", format!("{}/", "d".repeat(200)).repeat(6));
+    for (name, content, why) in [
+        ("acl/policies/web.hcl", r#"key "a" { policy = "raed" }"#, "raed"),
+        ("acl/policies/web.hcl", "# long\n".repeat(10_000).as_str(), "at most 65536"),
+        ("acl/policies/we b.hcl", "", "invalid Name"),
+        ("acl/policies/global-management.hcl", "", "built-in"),
+        ("acl/roles/web.json", r#"{"Name": "web", "Policy": []}"#, "unknown field"),
+        ("acl/roles/web.json", r#"{"Name": "web", "Policies": [{"Name": "frist"}]}"#, "frist"),
+        ("acl/roles/web.json", r#"{"Name": "web", "NodeIdentities": [{"NodeName": "n1"}]}"#, "datacenter"),
+        ("kv/app/large", "x".repeat(600_000).as_str(), "http.value_bytes_max"),
+        (long_key.as_str(), "x", "at most 1024"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), "acl/policies/first.hcl", "operator = \"read\"\n");
+        write(dir.path(), name, content);
+        for command in ["diff", "apply --yes"] {
+            let error = ended(node, &format!("{command} {}", dir.path().display()), 2);
+            assert!(error.contains(name) && error.contains(why), "{error}");
+        }
+    }
+    assert!(!konsulctl::done(node, "acl policy list").contains("first"));
+}
+
+#[test]
+fn a_policy_keeps_its_datacenters_and_a_role_is_shown_as_the_server_reads_it() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let dir = tempfile::tempdir().unwrap();
+    let place = dir.path().display();
+    let root = konsulctl::done(node, "acl enable");
+    let policy = json!({ "Name": "staging", "Description": "ours", "Datacenters": ["staging"] });
+    let policy: Value = ask(node, &root, "PUT /v1/acl/policy", &policy.to_string()).json();
+    write(dir.path(), "acl/policies/staging.hcl", "operator = \"write\"\n");
+    let role = json!({ "name": "web", "policies": [{ "id": policy["ID"] }, { "name": "global-management" }] });
+    write(dir.path(), "acl/roles/web.json", role.to_string());
+    let plan = ended(node, &format!("apply {place} --yes"), 0);
+    assert!(plan.contains("\"Name\": \"staging\"") && plan.contains("global-management"), "{plan}");
+    ended(node, &format!("diff {place}"), 0);
+    konsulctl::done(node, &format!("acl policy write staging {place}/acl/policies/staging.hcl"));
+    let now: Value = ask(node, &root, "GET /v1/acl/policy/name/staging", "").json();
+    assert_eq!([&now["Datacenters"], &now["Description"]], [&policy["Datacenters"], &policy["Description"]]);
 }

@@ -63,7 +63,10 @@ async fn write(args: &Write, context: &Context) -> anyhow::Result<Exit> {
     let rules = file::read_text(file)?;
     let before = POLICY.listed(&[name], context).await?.unwrap_or_default();
     let description = description.as_deref().unwrap_or_else(|| text(&before, "Description"));
-    POLICY.write(&json!({ "Name": name, "Rules": rules, "Description": description }), context).await
+    // Without its datacenters, a policy for another datacenter would begin to apply here.
+    let datacenters = before["Datacenters"].as_array().cloned().unwrap_or_default();
+    let policy = json!({ "Name": name, "Rules": rules, "Description": description, "Datacenters": datacenters });
+    POLICY.write(&policy, context).await
 }
 
 /// Creates a policy, unless there is one of this name, which an operator may have changed.

@@ -2,23 +2,27 @@
 //!
 //! `kv/app/color` is the key `app/color`. Keys that cannot be the name of a file, or have flags, are lines in `kv/more.ndjson`.
 
-use crate::{cmd::kv::Entry, exit::usage, output::counted};
+use super::scope::{Scope, read_manifest};
+use crate::{cmd::kv::Entry, exit::usage, file, output::counted};
 use anyhow::{Context as _, bail, ensure};
-use base64::{Engine as _, engine::general_purpose::STANDARD};
-use konsul_api::{acl::Role, number::to_u64, text};
-use serde_json::json;
+use konsul_api::{number::to_u64, text};
 use std::{
-    collections::BTreeMap,
-    fs, io,
+    collections::{BTreeMap, HashSet},
+    fs,
+    io::{self, Read as _},
     path::{Path, PathBuf},
 };
 
 /// The file below `kv` with the keys that cannot be files.
-const MORE: &str = "more.ndjson";
-/// Most file systems have no longer names.
-const NAME_BYTES_MAX: usize = 255;
+pub(super) const MORE: &str = "more.ndjson";
+/// The highest possible value of `http.value_bytes_max`. A larger file is refused before it is read.
+const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of folders that are named as compared.
 const NAMED_MAX: usize = 5;
+/// Names and endings of files that editors, Git and operating systems leave behind, or that describe a repository. In lower case.
+const STRAY_NAMES: [&str; 7] =
+    ["readme", "readme.md", "readme.rst", "readme.txt", "codeowners", "thumbs.db", "desktop.ini"];
+const STRAY_ENDINGS: [&str; 5] = ["~", ".bak", ".orig", ".rej", ".swp"];
 
 /// The value of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,35 +34,39 @@ pub(super) struct Value {
 /// The kind of the rights, `policy` or `role`, and their name. Policies come first.
 pub(super) type Subject = (&'static str, String);
 
-/// A policy or a role, as its file describes it.
+/// The file of a policy or a role.
 #[derive(Debug, Clone)]
-pub(super) struct Rights {
-    /// The rules, or the role in JSON.
+pub(super) struct RightsFile {
+    pub(super) path: PathBuf,
     pub(super) text: String,
-    /// The object for the server. That of a role is the whole file, so that the server refuses members that it does not know.
-    pub(super) body: serde_json::Value,
 }
 
-/// Returns a role in JSON, without what the cluster adds to it.
-pub(super) fn role_text(role: &Role) -> String {
-    let mut role = Role { id: String::new(), hash: String::new(), create_index: 0, modify_index: 0, ..role.clone() };
-    role.policies.iter_mut().for_each(|policy| policy.id.clear());
-    serde_json::to_string_pretty(&role).unwrap_or_default()
+/// A file that is meant for the cluster, but cannot be compared with it. It counts as a difference.
+#[derive(Debug, Clone)]
+pub(super) struct LeftOut {
+    pub(super) path: PathBuf,
+    pub(super) why: &'static str,
 }
 
 /// The content of a folder.
 #[derive(Debug, Default)]
 pub(super) struct Folder {
-    /// The prefixes that the folder has completely: those of the topmost folders with a file in them.
-    pub(super) prefixes: Vec<Vec<u8>>,
+    /// What its manifest names. Without one, the topmost folders with a key in them.
+    pub(super) scope: Scope,
     pub(super) keys: BTreeMap<Vec<u8>, Value>,
-    pub(super) rights: BTreeMap<Subject, Rights>,
-    /// Files that stand for nothing: links, and names that begin with a dot.
-    pub(super) skipped: Vec<PathBuf>,
-    /// The keys and folders of keys for which those files could stand.
-    pub(super) skipped_keys: Vec<Vec<u8>>,
-    /// The number of policies and roles that were left out, because access control is off.
-    pub(super) left_out: usize,
+    pub(super) rights: BTreeMap<Subject, RightsFile>,
+    /// Files that stand for nothing.
+    pub(super) strays: Vec<PathBuf>,
+    pub(super) left_out: Vec<LeftOut>,
+    /// The keys and folders of keys for which stray files and links could stand.
+    pub(super) skipped_keys: HashSet<Vec<u8>>,
+}
+
+/// A regular file or a folder.
+struct Found {
+    path: PathBuf,
+    name: String,
+    is_folder: bool,
 }
 
 impl Folder {
@@ -66,131 +74,113 @@ impl Folder {
         if !dir.is_dir() {
             return Err(usage(format!("the folder {} does not exist", dir.display())));
         }
+        let manifest = read_manifest(dir)?;
         let mut folder = Self::default();
-        let keys = dir.join("kv");
-        let rules = dir.join("acl");
-        for (path, name, _) in folder.entries(&rules)? {
-            if name != "policies" && name != "roles" {
-                bail!("{}: only the folders policies and roles belong here", path.display());
+        if let Some(text) = &manifest {
+            folder.scope = Scope::parse(text, dir)?;
+        }
+        let with_files = folder.read_keys(&dir.join("kv"), "")?;
+        if manifest.is_none() {
+            folder.scope = Scope::of(with_files);
+        }
+        for Found { path, name, is_folder } in folder.entries(&dir.join("acl"), None)? {
+            match name.as_str() {
+                "policies" if is_folder => folder.read_rights(&path, "policy", &[".hcl", ".json"])?,
+                "roles" if is_folder => folder.read_rights(&path, "role", &[".json"])?,
+                _ => bail!("{}: only the folders policies and roles belong here", path.display()),
             }
-        }
-        folder.read_keys(&keys, "", false)?;
-        let names = folder.skipped.iter().filter_map(|path| path.strip_prefix(&keys).ok());
-        folder.skipped_keys = names.map(|name| name.as_os_str().as_encoded_bytes().to_vec()).collect();
-        for (path, name) in folder.files(&rules.join("policies"), ".hcl")? {
-            let rules = read_text(&path)?;
-            let body = json!({ "Name": name, "Rules": rules });
-            folder.rights.insert(("policy", name), Rights { text: rules.trim_end().to_owned(), body });
-        }
-        for (path, name) in folder.files(&rules.join("roles"), ".json")? {
-            let text = read_text(&path)?;
-            let wrong = |error| usage(format!("{}: not a role in JSON: {error}", path.display()));
-            let role: Role = serde_json::from_str(&text).map_err(wrong)?;
-            let mut body: serde_json::Value = serde_json::from_str(&text).map_err(wrong)?;
-            forget_cluster(&mut body);
-            if role.name != name {
-                bail!("{}: the member Name is {:?}, not {name:?}", path.display(), role.name);
-            }
-            folder.rights.insert(("role", name), Rights { text: role_text(&role), body });
-        }
-        if folder.keys.is_empty() && folder.rights.is_empty() {
-            let text = format!(
-                "{} has nothing to compare: keys are files like kv/app/color, policies like acl/policies/web.hcl, and roles like \
-                 acl/roles/web.json",
-                dir.display()
-            );
-            return Err(usage(text));
         }
         Ok(folder)
     }
 
-    /// Describes what is compared. A folder whose last file was deleted is no longer in it.
-    pub(super) fn scope(&self) -> String {
-        let single = self.keys.keys().filter(|key| !self.owns(key)).count();
-        let named = self.prefixes.iter().take(NAMED_MAX);
-        let mut parts: Vec<String> = named.map(|prefix| text::shown_name(prefix)).collect();
-        let others = self.prefixes.len() - parts.len();
+    pub(super) fn is_empty(&self) -> bool {
+        self.keys.is_empty() && self.rights.is_empty() && self.scope.prefixes().is_empty()
+    }
+
+    /// Returns the keys that are below none of the prefixes. Each stands only for itself.
+    pub(super) fn single_keys(&self) -> impl Iterator<Item = &Vec<u8>> {
+        self.keys.keys().filter(|key| self.scope.owner(key).is_none())
+    }
+
+    /// Describes what is compared.
+    pub(super) fn compared(&self) -> String {
+        let single = self.single_keys().count();
+        let shown = |prefix: &String| match prefix.as_bytes() {
+            [] => "all keys".to_owned(),
+            prefix => text::shown_name(prefix),
+        };
+        let mut parts: Vec<String> = self.scope.prefixes().iter().take(NAMED_MAX).map(shown).collect();
+        let others = self.scope.prefixes().len() - parts.len();
         parts.extend((others > 0).then(|| counted(to_u64(others), "more folder")));
         parts.extend((single > 0).then(|| counted(to_u64(single), "single key")));
         parts.extend((!self.rights.is_empty()).then(|| "policies and roles".to_owned()));
         parts.join(", ")
     }
 
-    /// Whether the folder has all keys with this prefix, so that it knows which ones should not exist.
-    pub(super) fn owns(&self, key: &[u8]) -> bool {
-        self.prefixes.iter().any(|prefix| key.starts_with(prefix))
-    }
-
-    /// Whether a skipped file or folder could stand for this key.
+    /// Whether the manifest ignores this key, or a skipped file or folder could stand for it.
     pub(super) fn skips(&self, key: &[u8]) -> bool {
-        let is_below = |rest: &[u8]| rest.is_empty() || rest.starts_with(b"/");
-        self.skipped_keys.iter().any(|skipped| key.strip_prefix(skipped.as_slice()).is_some_and(is_below))
+        let mut ends = (0..=key.len()).filter(|at| key.get(*at).is_none_or(|byte| *byte == b'/'));
+        self.scope.ignores(key)
+            || (!self.skipped_keys.is_empty() && ends.any(|end| self.skipped_keys.contains(&key[..end])))
     }
 
-    /// Reads the files below `dir`, whose keys begin with `prefix`. `is_owned`: the folder has all keys of a folder above.
-    fn read_keys(&mut self, dir: &Path, prefix: &str, is_owned: bool) -> anyhow::Result<()> {
-        let mut files = Vec::new();
-        let mut folders = Vec::new();
-        for (path, name, kind) in self.entries(dir)? {
-            if kind.is_dir() { folders.push((path, name)) } else { files.push((path, name)) }
+    /// Reads the files below `dir`, whose keys begin with `prefix`. Returns the prefixes of the folders with a key in them.
+    fn read_keys(&mut self, dir: &Path, prefix: &str) -> anyhow::Result<Vec<String>> {
+        let entries = self.entries(dir, Some(prefix))?;
+        let mut with_files = Vec::new();
+        if !prefix.is_empty() && entries.iter().any(|found| !found.is_folder) {
+            with_files.push(prefix.to_owned());
         }
-        let owns_more = !prefix.is_empty() && !is_owned && !files.is_empty();
-        if owns_more {
-            self.prefixes.push(prefix.as_bytes().to_vec());
-        }
-        for (path, name) in files {
-            let content = fs::read(&path).with_context(|| format!("read {}", path.display()))?;
-            if prefix.is_empty() && name == MORE {
-                self.read_lines(&path, &content)?;
+        for Found { path, name, is_folder } in entries {
+            if is_folder {
+                with_files.extend(self.read_keys(&path, &format!("{prefix}{name}/"))?);
+            } else if prefix.is_empty() && name == MORE {
+                for (key, value) in read_lines(&path)? {
+                    self.add(key, value, &path)?;
+                }
             } else {
+                let content = read_file(&path).with_context(|| format!("read {}", path.display()))?;
                 self.add(format!("{prefix}{name}").into_bytes(), Value { bytes: value_of(content), flags: 0 }, &path)?;
             }
         }
-        for (path, name) in folders {
-            self.read_keys(&path, &format!("{prefix}{name}/"), is_owned || owns_more)?;
-        }
-        Ok(())
-    }
-
-    fn read_lines(&mut self, path: &Path, content: &[u8]) -> anyhow::Result<()> {
-        for (number, line) in content.split(|byte| *byte == b'\n').enumerate().filter(|(_, line)| !line.is_empty()) {
-            let place = || format!("{}, line {}", path.display(), number + 1);
-            let entry: Entry<'_> = serde_json::from_slice(line).with_context(place)?;
-            ensure!(entry.value.is_some(), "{}: the member value is missing", place());
-            let value = Value { bytes: entry.bytes().with_context(place)?, flags: entry.flags };
-            self.add(entry.name().with_context(place)?.into_owned(), value, path)?;
-        }
-        Ok(())
+        Ok(with_files)
     }
 
     fn add(&mut self, key: Vec<u8>, value: Value, path: &Path) -> anyhow::Result<()> {
-        if self.keys.insert(key.clone(), value).is_some() {
+        if self.keys.contains_key(&key) {
             bail!("{}: the folder has the key {} twice", path.display(), String::from_utf8_lossy(&key));
+        }
+        // Earlier versions wrote the holders of semaphores into the folder.
+        if !self.scope.ignores(&key) && !is_for_locking(&key, value.flags) {
+            self.keys.insert(key, value);
         }
         Ok(())
     }
 
-    /// Returns the files of a folder whose names have this ending, with their names without it.
-    fn files(&mut self, dir: &Path, ending: &str) -> anyhow::Result<Vec<(PathBuf, String)>> {
-        let mut found = Vec::new();
-        for (path, name, kind) in self.entries(dir)? {
-            match name.strip_suffix(ending) {
-                Some(name) if kind.is_file() => found.push((path, name.to_owned())),
-                _ => bail!("{}: only files like NAME{ending} belong here", path.display()),
+    /// Reads the policies or roles in `dir`, whose names have one of these endings.
+    fn read_rights(&mut self, dir: &Path, kind: &'static str, endings: &[&str]) -> anyhow::Result<()> {
+        for Found { path, name, is_folder } in self.entries(dir, None)? {
+            let Some(name) = endings.iter().find_map(|ending| name.strip_suffix(ending)).filter(|_| !is_folder) else {
+                bail!("{}: only files like NAME{} belong here", path.display(), endings.join(" or NAME"));
+            };
+            let text = file::text_file(&path).with_context(|| format!("read {}", path.display()))?;
+            if let Some(other) = self.rights.insert((kind, name.to_owned()), RightsFile { path, text }) {
+                bail!("{}: the folder has the {kind} {name} twice", other.path.display());
             }
         }
-        Ok(found)
+        Ok(())
     }
 
-    /// Returns the files and folders in `dir`, in the order of their names. Nothing if it does not exist.
-    fn entries(&mut self, dir: &Path) -> anyhow::Result<Vec<(PathBuf, String, fs::FileType)>> {
+    /// Returns the files and folders in `dir` that stand for something, in the order of their names. Nothing if it does not exist.
+    /// `prefix`: the beginning of their keys, if they stand for keys.
+    fn entries(&mut self, dir: &Path, prefix: Option<&str>) -> anyhow::Result<Vec<Found>> {
         let read = || -> io::Result<Vec<fs::DirEntry>> { fs::read_dir(dir)?.collect() };
         let mut entries = match read() {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(error).with_context(|| format!("read the folder {}", dir.display())),
         };
-        entries.sort_by_key(fs::DirEntry::file_name);
+        entries.sort_by_cached_key(fs::DirEntry::file_name);
         let mut found = Vec::new();
         for entry in entries {
             let path = entry.path();
@@ -198,111 +188,80 @@ impl Folder {
             let Ok(name) = entry.file_name().into_string() else {
                 bail!("{}: the name is not UTF-8 text; write the key into kv/{MORE}", path.display());
             };
-            if name.starts_with('.') || !(kind.is_file() || kind.is_dir()) {
-                self.skipped.push(path);
-            } else {
-                found.push((path, name, kind));
+            let key = prefix.map(|prefix| format!("{prefix}{name}").into_bytes());
+            if key.as_ref().is_some_and(|key| key != MORE.as_bytes() && self.scope.ignores(key)) {
+                continue;
             }
+            if is_stray(&name) {
+                self.strays.push(path);
+            } else if kind.is_file() || kind.is_dir() {
+                found.push(Found { path, name, is_folder: kind.is_dir() });
+                continue;
+            } else if key.as_deref() == Some(MORE.as_bytes()) {
+                // If it were left out, all of its keys would be pruned.
+                bail!("{}: this must be a regular file", path.display());
+            } else {
+                // A link in a pull request could copy any file of the CI host into a key.
+                self.left_out.push(LeftOut { path, why: "it is a link or a special file" });
+            }
+            self.skipped_keys.extend(key);
         }
         Ok(found)
     }
 }
 
-/// Removes what another cluster added to a role. Policies have other ids here, and the same names.
-fn forget_cluster(role: &mut serde_json::Value) {
-    let Some(members) = role.as_object_mut() else { return };
-    ["ID", "Hash", "CreateIndex", "ModifyIndex"].iter().for_each(|name| drop(members.remove(*name)));
-    for link in members.get_mut("Policies").and_then(serde_json::Value::as_array_mut).into_iter().flatten() {
-        if let Some(link) = link.as_object_mut().filter(|link| link.contains_key("Name")) {
-            link.remove("ID");
-        }
-    }
+/// Whether a file or folder with this name stands for nothing.
+pub(super) fn is_stray(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let is_autosave = name.starts_with('#') && name.ends_with('#');
+    name.starts_with('.')
+        || is_autosave
+        || STRAY_NAMES.contains(&name.as_str())
+        || STRAY_ENDINGS.iter().any(|ending| name.ends_with(ending))
 }
 
-fn read_text(path: &Path) -> anyhow::Result<String> {
-    crate::file::read_text(&path.display().to_string())
+/// Whether a key is part of a lock or a semaphore of Consul's clients. No session holds `.lock`, which lists the holders of a semaphore.
+pub(super) fn is_for_locking(key: &[u8], flags: u64) -> bool {
+    const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
+    const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
+    matches!(flags, LOCK_FLAGS | SEMAPHORE_FLAGS) || key.ends_with(b"/.lock")
 }
 
-/// Writes the keys below `name` into a folder that has none of them yet. They appear there together, so that an interrupted command leaves
-/// no folder that lacks some of them.
-pub(super) fn write(dir: &Path, name: &str, keys: &BTreeMap<Vec<u8>, Value>) -> anyhow::Result<()> {
-    let root = dir.join("kv");
-    let aside = dir.join(".apply-init");
-    // Without it, no key below the name can be a file.
-    let place = (name.is_empty() || path_of(name.as_bytes()).is_some()).then(|| root.join(name));
-    if let Some(place) = place.as_ref().filter(|place| place.exists()) {
-        bail!("{} exists already", place.display());
-    }
-    let failed = |path: &Path| format!("write {}", path.display());
-    let clear = || if aside.exists() { fs::remove_dir_all(&aside).with_context(|| failed(&aside)) } else { Ok(()) };
-    clear()?;
-    write_files(&aside, keys, &root.join(MORE))?;
-    let moved = |from: PathBuf, to: &Path| {
-        if !from.exists() {
-            return Ok(());
+fn read_file(path: &Path) -> anyhow::Result<Vec<u8>> {
+    let file = fs::File::open(path)?;
+    let bytes = file.metadata()?.len();
+    ensure!(bytes <= FILE_BYTES_MAX, "it has {bytes} bytes, and no server accepts such a value");
+    let mut content = Vec::with_capacity(usize::try_from(bytes)? + 1);
+    file.take(FILE_BYTES_MAX).read_to_end(&mut content)?;
+    Ok(content)
+}
+
+/// Returns the keys of a file with one entry on each line.
+pub(super) fn read_lines(path: &Path) -> anyhow::Result<Vec<(Vec<u8>, Value)>> {
+    let content = file::text_file(path).with_context(|| format!("read {}", path.display()))?;
+    let entry_of = |line: &str| -> anyhow::Result<(Vec<u8>, Value)> {
+        let entry: Entry<'_> = serde_json::from_str(line)?;
+        if entry.value.is_none() {
+            // `null` is an empty value, but a misspelt member must not empty the key.
+            let members: BTreeMap<String, serde_json::Value> = serde_json::from_str(line)?;
+            ensure!(members.keys().any(|name| name.eq_ignore_ascii_case("value")), "the member value is missing");
         }
-        let parent = to.parent().unwrap_or(dir);
-        fs::create_dir_all(parent).and_then(|()| fs::rename(from, to)).with_context(|| failed(to))
+        let key = entry.name()?.into_owned();
+        ensure!(!key.is_empty(), "the key is empty");
+        Ok((key, Value { bytes: entry.bytes().context("the value is not base64")?, flags: entry.flags }))
     };
-    if !name.is_empty() {
-        moved(aside.join(MORE), &root.join(MORE))?;
-    }
-    if let Some(place) = place {
-        moved(aside.join(name), &place)?;
-    }
-    clear()
+    let lines = content.lines().zip(1_u64..).filter(|(line, _)| !line.trim().is_empty());
+    lines.map(|(line, number)| entry_of(line).with_context(|| format!("{}, line {number}", path.display()))).collect()
 }
 
-/// Writes the keys below `root`. `more`: the file with the lines that the folder has so far, which are kept.
-#[expect(clippy::disallowed_methods, reason = "the cluster still has the keys")]
-fn write_files(root: &Path, keys: &BTreeMap<Vec<u8>, Value>, more: &Path) -> anyhow::Result<()> {
-    let mut lines =
-        if more.exists() { fs::read(more).with_context(|| format!("read {}", more.display()))? } else { Vec::new() };
-    let mut before = Folder::default();
-    before.read_lines(more, &lines)?;
-    if lines.last().is_some_and(|last| *last != b'\n') {
-        lines.push(b'\n');
-    }
-    fs::create_dir_all(root).with_context(|| format!("write {}", root.display()))?;
-    for (key, value) in keys {
-        if let Some(line) = before.keys.get(key) {
-            ensure!(line == value, "{} has another value of {} already", more.display(), String::from_utf8_lossy(key));
-            continue;
-        }
-        let below = [key.as_slice(), b"/"].concat();
-        // A file cannot have the name of a folder.
-        let is_folder = keys.range(below.clone()..).next().is_some_and(|(next, _)| next.starts_with(&below));
-        let content = if value.flags == 0 && !is_folder { content_of(&value.bytes) } else { None };
-        let (Some(name), Some(content)) = (path_of(key), content) else {
-            serde_json::to_writer(&mut lines, &Entry::of(key, &STANDARD.encode(&value.bytes), value.flags))?;
-            lines.push(b'\n');
-            continue;
-        };
-        let path = root.join(name);
-        fs::create_dir_all(path.parent().unwrap_or(root))
-            .and_then(|()| fs::write(&path, content))
-            .with_context(|| format!("write {}", path.display()))?;
-    }
-    if !lines.is_empty() {
-        fs::write(root.join(MORE), lines).with_context(|| format!("write {}", root.join(MORE).display()))?;
-    }
-    Ok(())
-}
-
-/// Returns the path of the file for a key, if it can have one.
-fn path_of(key: &[u8]) -> Option<&str> {
-    let text = std::str::from_utf8(key).ok()?;
-    let is_name = |name: &str| {
-        !name.is_empty()
-            && !name.starts_with('.')
-            && name.len() <= NAME_BYTES_MAX
-            && !name.chars().any(char::is_control)
-    };
-    (text.split('/').next() != Some(MORE) && text.split('/').all(is_name)).then_some(text)
-}
-
-/// Returns the value that a file stands for: its bytes, but without the end of an only line, which editors add.
-fn value_of(mut content: Vec<u8>) -> Vec<u8> {
+/// Returns the value that a file stands for: its bytes, but without the end of an only line, which editors add. Text with a byte order mark
+/// becomes UTF-8 without one.
+pub(super) fn value_of(content: Vec<u8>) -> Vec<u8> {
+    let is_marked = matches!(content[..], [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+    // A binary value may begin with the same bytes.
+    let is_text = |text: &String| !text.contains(|c: char| c.is_control() && !c.is_ascii_whitespace());
+    let decoded = is_marked.then(|| text::decode(&content).ok()).flatten().filter(is_text);
+    let mut content = decoded.map_or(content, String::into_bytes);
     let first_end = content.iter().position(|byte| *byte == b'\n');
     if first_end.is_some_and(|at| at + 1 == content.len()) && std::str::from_utf8(&content).is_ok() {
         content.pop();
@@ -313,51 +272,22 @@ fn value_of(mut content: Vec<u8>) -> Vec<u8> {
     content
 }
 
-/// Returns the content of a file that stands for this value, if there is one.
-fn content_of(value: &[u8]) -> Option<Vec<u8>> {
-    let end: &[u8] = if value.is_empty() { b"" } else { b"\n" };
-    let contents = [[value, end].concat(), value.to_vec()];
-    contents.into_iter().find(|content| value_of(content.clone()) == value)
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::exit::{Exit, Stopped};
+    use super::{super::scope::MANIFEST, *};
 
-    fn value(bytes: &[u8], flags: u64) -> Value {
-        Value { bytes: bytes.to_vec(), flags }
+    fn folder_with(files: &[(&str, &str)]) -> anyhow::Result<Folder> {
+        let dir = tempfile::tempdir().expect("directory");
+        for (name, content) in files {
+            let path = dir.path().join(name);
+            fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
+            fs::write(path, content).expect("a file");
+        }
+        Folder::read(dir.path())
     }
 
-    #[test]
-    fn every_key_can_be_read_from_the_folder_again() {
-        let keys: [(&[u8], &[u8], u64); 18] = [
-            (b"app/color", b"blue", 0),
-            (b"app/empty", b"", 0),
-            (b"app/end", b"blue\n", 0),
-            (b"app/return", b"blue\r", 0),
-            (b"app/lines", b"a\nb\n", 0),
-            (b"app/binary", b"\xff\0\n", 0),
-            (b"app/flags", b"x", 42),
-            (b"app/a", b"beside a folder", 0),
-            (b"app/a/b", b"x", 0),
-            (b"app/a.b", b"sorted before a/b", 0),
-            (b"app//b", b"x", 0),
-            (b"app/", b"x", 0),
-            (b"app/../up", b"x", 0),
-            (b"app/.hidden", b"x", 0),
-            (b"app/caf\xe9", b"x", 0),
-            (b"app/line\nbreak", b"x", 0),
-            (b"more.ndjson", b"x", 0),
-            (b"more.ndjson/x", b"x", 0),
-        ];
-        let keys: BTreeMap<Vec<u8>, Value> = keys.map(|(key, bytes, flags)| (key.to_vec(), value(bytes, flags))).into();
-        let dir = tempfile::tempdir().expect("directory");
-        write(dir.path(), "", &keys).expect("written");
-        let read = Folder::read(dir.path()).expect("read");
-        assert_eq!(read.keys, keys);
-        assert_eq!(read.prefixes, [b"app/".to_vec()]);
-        assert_eq!(fs::read(dir.path().join("kv/app/color")).expect("a file"), b"blue\n");
+    fn names(folder: &Folder) -> Vec<String> {
+        folder.keys.keys().map(|key| text::shown_name(key)).collect()
     }
 
     #[test]
@@ -370,63 +300,41 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_has_all_keys_below_its_topmost_folders_with_files() {
-        let dir = tempfile::tempdir().expect("directory");
-        for name in ["top", "team/a/x", "team/a/deep/y", "team/b/z/w", ".git/config"] {
-            let path = dir.path().join("kv").join(name);
-            fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
-            fs::write(path, "1\n").expect("a file");
+    fn a_file_from_windows_has_the_value_that_its_author_sees() {
+        for content in [&b"\xef\xbb\xbfred\r\n"[..], b"\xff\xfer\0e\0d\0\r\0\n\0", b"\xfe\xff\0r\0e\0d"] {
+            assert_eq!(value_of(content.to_vec()), b"red", "{content:x?}");
         }
-        let read = Folder::read(dir.path()).expect("read");
-        assert_eq!(read.prefixes, [b"team/a/".to_vec(), b"team/b/z/".to_vec()]);
-        assert!(read.owns(b"team/a/other") && !read.owns(b"team/c") && !read.owns(b"top"));
-        assert_eq!((read.keys.len(), read.skipped.len()), (4, 1));
+        for binary in [&b"\xff\xfe\x01\0\0\0"[..], b"\xff\xfe\x3d\xd8", b"r\0e\0"] {
+            assert_eq!(value_of(binary.to_vec()), binary);
+        }
+    }
+
+    #[test]
+    fn lines_may_have_a_byte_order_mark_and_an_empty_value_but_not_lack_one() {
+        let lines = "\u{feff}{\"key\":\"a/\",\"value\":null,\"flags\":0}\r\n\r\n";
+        assert_eq!(names(&folder_with(&[("kv/more.ndjson", lines)]).expect("read")), ["a/"]);
+        let error = folder_with(&[("kv/more.ndjson", "\n{\"key\":\"a\",\"valeu\":\"eA==\"}")]).expect_err("misspelt");
+        assert!(format!("{error:#}").ends_with("line 2: the member value is missing"), "{error:#}");
+    }
+
+    #[test]
+    fn without_a_manifest_a_folder_owns_its_topmost_folders_with_keys() {
+        let keys = ["kv/top", "kv/team/a/x", "kv/team/a/deep/y", "kv/team/b/z/w"];
+        let strays = ["kv/.git/config", "kv/team/README.md", "kv/team/b/Thumbs.db", "kv/team/a/x~", "kv/team/x.orig"];
+        let of_rights = ["acl/README.md", "acl/policies/web.hcl~", "acl/policies/web.json"];
+        let files: Vec<_> = keys.into_iter().chain(strays).chain(of_rights).map(|name| (name, "1\n")).collect();
+        let read = folder_with(&files).expect("read");
+        assert_eq!(read.scope.prefixes(), ["team/a/", "team/b/z/"]);
+        assert_eq!((read.keys.len(), read.strays.len(), read.rights.len()), (4, 7, 1));
         assert!(read.skips(b".git") && read.skips(b".git/x") && !read.skips(b".github") && !read.skips(b"team/a/x"));
     }
 
     #[test]
-    fn keys_are_written_below_their_folder_and_only_once() {
-        let dir = tempfile::tempdir().expect("directory");
-        let keys = [(b"a/b/c".to_vec(), value(b"1", 0)), (b"a/b/".to_vec(), value(b"", 0))].into();
-        write(dir.path(), "a/b", &keys).expect("written");
-        assert_eq!(Folder::read(dir.path()).expect("read").keys, keys);
-        assert_eq!(fs::read_dir(dir.path()).expect("a folder").count(), 1, "only kv");
-        let error = write(dir.path(), "a/b", &keys).expect_err("again").to_string();
-        assert!(error.contains("exists already"), "{error}");
-    }
-
-    #[test]
-    fn a_second_prefix_is_added_and_nothing_beside_the_keys_is_touched() {
-        let dir = tempfile::tempdir().expect("directory");
-        fs::create_dir(dir.path().join("up")).expect("a folder of the user");
-        let mut all = BTreeMap::new();
-        for (name, key) in [("a", "a/.x"), ("b", "b/.x"), ("c", "c/x"), ("../up", "../up/x"), (".d", ".d/x")] {
-            let keys = [(key.as_bytes().to_vec(), value(b"1", 0))].into();
-            write(dir.path(), name, &keys).expect("written");
-            all.extend(keys);
-        }
-        assert_eq!(Folder::read(dir.path()).expect("read").keys, all);
-        assert!(dir.path().join("up").is_dir());
-        let changed = [(b".d/x".to_vec(), value(b"2", 0))].into();
-        let error = write(dir.path(), ".d", &changed).expect_err("another value").to_string();
-        assert!(error.contains("has another value of .d/x already"), "{error}");
-    }
-
-    #[test]
-    fn a_role_of_another_cluster_loses_its_ids() {
-        let mut role =
-            serde_json::json!({ "ID": "1", "Name": "web", "Hash": "x", "Policies": [{ "ID": "2", "Name": "web" }] });
-        forget_cluster(&mut role);
-        assert_eq!(role, serde_json::json!({ "Name": "web", "Policies": [{ "Name": "web" }] }));
-    }
-
-    #[test]
-    fn an_empty_folder_is_refused() {
-        let dir = tempfile::tempdir().expect("directory");
-        fs::create_dir(dir.path().join("kv")).expect("a folder");
-        for path in [dir.path().to_owned(), dir.path().join("missing")] {
-            let error = Folder::read(&path).expect_err("nothing to compare");
-            assert_eq!(error.downcast_ref::<Stopped>().map(|stopped| stopped.exit), Some(Exit::Usage), "{error}");
-        }
+    fn with_a_manifest_no_file_changes_what_a_folder_owns() {
+        let manifest = "prefixes = ['team/a/', 'team/gone/']\nignore = ['team/a/password']";
+        let files = [(MANIFEST, manifest), ("kv/team/notes", ""), ("kv/team/a/x", ""), ("kv/team/a/password", "")];
+        let read = folder_with(&files).expect("read");
+        assert_eq!(read.compared(), "team/a/, team/gone/, 1 single key");
+        assert_eq!(names(&read), ["team/a/x", "team/notes"]);
     }
 }

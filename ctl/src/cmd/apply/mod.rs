@@ -2,50 +2,53 @@
 
 mod cluster;
 mod folder;
+mod init;
 mod plan;
+mod rights;
+mod scope;
+mod show;
+mod validate;
 
-use super::kv::{time, writer};
 use crate::{
     client::ClientError,
     context::Context,
-    difference::difference,
     exit::{Exit, Stopped, unmet, usage},
-    output::{ReaderGone, counted, shortened},
-    path::Path as ApiPath,
+    output::{ReaderGone, counted},
     prompt,
 };
-use anyhow::bail;
-use folder::{Folder, Value};
+use anyhow::{Context as _, bail};
+use folder::{Folder, LeftOut};
 use konsul_api::{
     acl::{Mode, ModeAnswer},
-    history::{ChangeKind, KeyChange},
-    kv::KvEntry,
     number::to_u64,
     text,
 };
 use plan::{Shown, Step};
-use std::{
-    collections::{HashMap, HashSet},
-    path::PathBuf,
-    time::Duration,
-};
+use show::Style;
+use std::{collections::HashSet, path::PathBuf, time::Duration};
 use tokio::time::{self as clock, Instant};
+use validate::Validator;
 
 /// How long steps are tried again while the cluster has no leader.
 const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(300);
+/// Maximum number of stray files that are named.
+const STRAYS_MAX: usize = 10;
 
 /// `konsulctl diff`.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "The folder has keys as files like kv/app/color, policies like acl/policies/web.hcl, and roles like \
-                  acl/roles/web.json.\n\n\
-                  Exit codes: 0 no difference, 1 a difference, 2 the folder or the cluster cannot be read, 10 no leader\n\n\
+                  acl/roles/web.json. Its file konsul-apply.toml names the prefixes that it owns, and the keys to ignore.\n\n\
+                  Exit codes: 0 no difference, 1 a difference, 2 a file is invalid or the cluster cannot be read, 10 no leader\n\n\
                   Examples:\n  konsulctl diff config"
 )]
 pub(crate) struct Diff {
     /// The folder
     folder: PathBuf,
+    /// Do not print the values of keys, for example in the log of a CI job
+    #[arg(long)]
+    hide_values: bool,
 }
 
 /// `konsulctl apply`.
@@ -53,8 +56,9 @@ pub(crate) struct Diff {
 #[command(
     after_help = "Prints the difference, asks, and writes it. A key that another client changes meanwhile is not overwritten: \
                   the command shows the new difference and asks again.\n\n\
-                  Exit codes: 0 the cluster has what the folder has, 1 failed or not confirmed, 2 wrong usage, or most keys \
-                  would be deleted without --prune=all, 3 with --yes: another client changed a key meanwhile, 10 no leader\n\n\
+                  Exit codes: 0 the cluster has what the folder has, 1 failed or not confirmed, 2 wrong usage, an invalid file, \
+                  or most keys would be deleted without --prune=all, 3 with --yes: another client changed a key meanwhile, \
+                  10 no leader\n\n\
                   Examples:\n  konsulctl apply --init app/ config   # begin: write the keys below app/ into the folder\n  \
                   konsulctl apply config\n  konsulctl apply config --yes --prune"
 )]
@@ -62,19 +66,25 @@ pub(crate) struct Apply {
     /// The folder
     folder: PathBuf,
     /// Write the keys with this prefix into the folder, and change nothing in the cluster
-    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["prune", "yes"])]
+    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["prune", "yes", "hide_values"])]
     init: Option<String>,
-    /// Also delete keys that the folder does not have, from the folders that it has. `all`: even most of them
+    /// With --init: leave this key and those below it alone, now and later. `*` stands for any text. May be repeated
+    #[arg(long, value_name = "KEY", requires = "init", conflicts_with_all = ["prune", "yes", "hide_values"])]
+    ignore: Vec<String>,
+    /// Also delete keys that the folder does not have, below the prefixes that it owns. `all`: even most of them
     #[arg(long, value_name = "all", num_args = 0..=1, require_equals = true, default_missing_value = "some")]
     prune: Option<Prune>,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
+    /// Do not print the values of keys, for example in the log of a CI job
+    #[arg(long)]
+    hide_values: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Prune {
-    /// At most half of the keys of each folder
+    /// At most half of the keys of each prefix
     Some,
     All,
 }
@@ -90,18 +100,27 @@ pub(crate) async fn run_diff(diff: &Diff, context: &Context) -> anyhow::Result<E
 
 async fn compare(diff: &Diff, context: &Context) -> anyhow::Result<Exit> {
     let folder = read_folder(&diff.folder, context).await?;
-    let cluster = cluster::read(&folder, context).await?;
-    let steps = plan::plan(&folder, &cluster);
-    match print(&steps, false, context).await {
+    let steps = differences(&folder, &Validator::new(context), context).await?;
+    let style = Style { is_applied: false, hides_values: diff.hide_values };
+    match show::steps(&steps, style, context).await.and_then(|()| show::left_out(&folder.left_out, context)) {
         // A closed pipe does not change the exit code.
         Err(error) if error.is::<ReaderGone>() => {}
         printed => printed?,
     }
-    if !steps.is_empty() || folder.left_out > 0 {
+    if !steps.is_empty() || !folder.left_out.is_empty() {
         return Ok(Exit::Failed);
     }
-    context.output.note(&format!("no difference in {}", folder.scope()));
+    context.output.note(&format!("no difference in {}", folder.compared()));
     Ok(Exit::Done)
+}
+
+/// Returns all differences, in the order in which they are removed. Fails if the server would refuse one of the files.
+async fn differences(folder: &Folder, validator: &Validator<'_>, context: &Context) -> anyhow::Result<Vec<Step>> {
+    let mut steps = Box::pin(rights::plan(folder, validator, context)).await?;
+    validator.check_names(folder).await?;
+    steps.extend(plan::plan(folder, &cluster::read(folder, context).await?));
+    validator.check_values(&steps).await?;
+    Ok(steps)
 }
 
 /// What `apply` has shown and done so far.
@@ -110,8 +129,8 @@ struct Progress {
     shown: HashSet<Shown>,
     /// The number of changes that were made.
     made: usize,
-    /// The number of differences that stay: keys that are locked, or would only be deleted with `--prune`, and rules without access
-    /// control.
+    /// The number of differences that stay: keys that are locked, or would only be deleted with `--prune`, and files that are left
+    /// out.
     left: usize,
 }
 
@@ -124,13 +143,14 @@ impl Progress {
 
 pub(crate) async fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit> {
     if let Some(prefix) = &apply.init {
-        return init(prefix, apply, context).await;
+        return init::run(&apply.folder, prefix, &apply.ignore, context).await;
     }
     let folder = read_folder(&apply.folder, context).await?;
+    let validator = Validator::new(context);
     let mut progress = Progress::default();
     let mut deadline = None;
     loop {
-        match attempt(apply, &folder, &mut progress, context).await {
+        match Box::pin(attempt(apply, &folder, &validator, &mut progress, context)).await {
             Ok(true) => break,
             Ok(false) => deadline = None,
             // Each step names the wanted state, so the next plan contains what is still missing.
@@ -163,20 +183,27 @@ fn is_temporary(error: &anyhow::Error) -> bool {
 
 /// Compares the folder with the cluster, asks about differences that were not shown before, and writes them. Returns `false` if another client changed
 /// something meanwhile.
-async fn attempt(apply: &Apply, folder: &Folder, progress: &mut Progress, context: &Context) -> anyhow::Result<bool> {
-    let cluster = cluster::read(folder, context).await?;
-    let all = plan::plan(folder, &cluster);
-    let is_made =
-        |step: &&Step| step.lock().is_none() && (apply.prune.is_some() || !matches!(step, Step::Delete { .. }));
-    let steps: Vec<Step> = all.iter().filter(is_made).cloned().collect();
-    progress.left = all.len() - steps.len() + folder.left_out;
+async fn attempt(
+    apply: &Apply,
+    folder: &Folder,
+    validator: &Validator<'_>,
+    progress: &mut Progress,
+    context: &Context,
+) -> anyhow::Result<bool> {
+    let mut steps = differences(folder, validator, context).await?;
+    let all = steps.len();
+    steps.retain(|step| step.lock().is_none() && (apply.prune.is_some() || !matches!(step, Step::Delete { .. })));
+    progress.left = all - steps.len() + folder.left_out.len();
     if steps.is_empty() {
         return Ok(true);
     }
-    if let Some(prefix) = plan::mostly_deleted(folder, &cluster, &steps).filter(|_| apply.prune != Some(Prune::All)) {
-        let prefix = text::shown_name(prefix);
-        let why = format!("this would delete more than half of the keys below {prefix}; --prune=all confirms that");
-        return Err(usage(why));
+    let of_most = steps.iter().find(|step| matches!(step, Step::Delete { is_of_most: true, .. }));
+    if let Some(step) = of_most.filter(|_| apply.prune != Some(Prune::All)) {
+        let place = match folder.scope.owner(step.subject().1).unwrap_or_default() {
+            "" => "of the cluster".to_owned(),
+            prefix => format!("below {prefix}"),
+        };
+        return Err(usage(format!("this would delete more than half of the keys {place}; --prune=all confirms that")));
     }
     let new: Vec<Step> = steps.iter().filter(|step| !progress.shown.contains(&step.shown())).cloned().collect();
     if !new.is_empty() {
@@ -187,12 +214,18 @@ async fn attempt(apply: &Apply, folder: &Folder, progress: &mut Progress, contex
             let why = format!("another client changed this meanwhile, so it was not overwritten: {names}; {made}");
             return Err(unmet(why));
         }
-        match print(&new, true, context).await {
+        match show::steps(&new, Style { is_applied: true, hides_values: apply.hide_values }, context).await {
             // The changes are confirmed, whether somebody reads them or not.
             Err(error) if apply.yes && error.is::<ReaderGone>() => {}
             printed => printed?,
         }
-        cluster::check_rights(&new, context).await?;
+        let allowed = cluster::check_rights(&new, context).await;
+        // After a change, the caller adds how many were made.
+        if progress.made == 0 {
+            allowed.context("nothing was changed")?;
+        } else {
+            allowed?;
+        }
         let question = match (counted(to_u64(steps.len()), "change"), steps.len() - new.len()) {
             (all, 0) => format!("Make {all}?"),
             (all, before) => {
@@ -210,129 +243,27 @@ async fn attempt(apply: &Apply, folder: &Folder, progress: &mut Progress, contex
 
 async fn read_folder(dir: &std::path::Path, context: &Context) -> anyhow::Result<Folder> {
     let mut folder = Folder::read(dir)?;
-    if !folder.skipped.is_empty() {
-        let names: Vec<String> = folder.skipped.iter().map(|path| path.display().to_string()).collect();
-        context
-            .output
-            .note(&format!("skipped, because they are links or their names begin with a dot: {}", names.join(", ")));
+    if !folder.strays.is_empty() {
+        let mut names: Vec<String> =
+            folder.strays.iter().take(STRAYS_MAX).map(|path| path.display().to_string()).collect();
+        names.extend(
+            (folder.strays.len() > STRAYS_MAX).then(|| format!("and {} more", folder.strays.len() - STRAYS_MAX)),
+        );
+        context.output.note(&format!("skipped, because such names do not stand for keys: {}", names.join(", ")));
+    }
+    if folder.is_empty() && folder.left_out.is_empty() {
+        return Err(usage(format!(
+            "{} has nothing to compare: keys are files like kv/app/color, policies like acl/policies/web.hcl, and roles like \
+             acl/roles/web.json",
+            dir.display()
+        )));
     }
     if !folder.rights.is_empty() && context.client.get::<ModeAnswer>("/v1/acl/mode").await?.mode == Mode::Off {
         context.output.note(
             "access control is off, so policies and roles are left out; `sudo konsulctl acl enable --watch` begins with it",
         );
-        folder.left_out = folder.rights.len();
-        folder.rights.clear();
+        let files = std::mem::take(&mut folder.rights).into_values();
+        folder.left_out.extend(files.map(|file| LeftOut { path: file.path, why: "access control is off" }));
     }
     Ok(folder)
-}
-
-async fn init(prefix: &str, apply: &Apply, context: &Context) -> anyhow::Result<Exit> {
-    let name = prefix.trim_matches('/');
-    let prefix = if name.is_empty() { String::new() } else { format!("{name}/") };
-    let path = ApiPath::kv(&prefix).flag("recurse", true);
-    let entries: Vec<KvEntry> = context.client.list(path).await?;
-    if context.client.was_shortened() {
-        bail!("the token may not read all keys below {prefix}");
-    }
-    let (locked, entries): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.session.is_some());
-    if entries.is_empty() && !locked.is_empty() {
-        bail!("sessions hold all keys below {prefix} as locks, so there is nothing to write");
-    }
-    if entries.is_empty() {
-        bail!("no key begins with {prefix}; to begin with a file, write {}/kv/{prefix}NAME", apply.folder.display());
-    }
-    if !locked.is_empty() {
-        let count = counted(to_u64(locked.len()), "key");
-        context.output.note(&format!("left out, because sessions hold them as locks: {count}"));
-    }
-    let keys =
-        entries.into_iter().map(|entry| (entry.name().to_vec(), Value { flags: entry.flags, bytes: entry.value }));
-    let keys = keys.collect();
-    folder::write(&apply.folder, name, &keys)?;
-    let count = to_u64(keys.len());
-    let shown = format!("{} written to {}", counted(count, "key"), apply.folder.display());
-    context.output.result(&serde_json::json!({ "keys": count }), || shown)
-}
-
-/// Prints what differs, and who made the difference.
-async fn print(steps: &[Step], is_applied: bool, context: &Context) -> anyhow::Result<()> {
-    if steps.is_empty() {
-        return Ok(());
-    }
-    let changes = cluster::changes(steps, context).await?;
-    if !context.output.is_json() {
-        let lines: Vec<String> = steps.iter().map(|step| line(step, &changes, is_applied)).collect();
-        return context.output.line(lines.join("\n"));
-    }
-    for step in steps {
-        let (kind, name) = step.subject();
-        let by = step.key().and_then(|key| changes.get(key)).map(|change| writer(&change.writer));
-        let change = word(step);
-        context.output.json_line(
-            &serde_json::json!({ "kind": kind, "name": String::from_utf8_lossy(name), "change": change, "by": by,
-                                 "locked": step.lock().is_some(), "text": line(step, &changes, is_applied) }),
-        )?;
-    }
-    Ok(())
-}
-
-fn word(step: &Step) -> &'static str {
-    match step {
-        Step::Rights { before: None, .. } | Step::Put { before: None, .. } => "create",
-        Step::Rights { .. } | Step::Put { .. } => "change",
-        Step::Delete { .. } => "delete",
-    }
-}
-
-/// Describes a step: `~ app/color  blue → red  (last change: anna, 2026-12-22T14:02:00.000Z)`.
-fn line(step: &Step, changes: &HashMap<Vec<u8>, KeyChange>, is_applied: bool) -> String {
-    let (kind, name) = step.subject();
-    let mark = match word(step) {
-        "create" => '+',
-        "change" => '~',
-        _ => '-',
-    };
-    let name = text::shown_name(name);
-    let by = |name: &[u8]| {
-        changes.get(name).map_or_else(String::new, |change| {
-            let what = if change.kind == ChangeKind::Deleted { "deleted by" } else { "last change:" };
-            format!("  ({what} {}, {})", writer(&change.writer), time(change.time))
-        })
-    };
-    match step {
-        Step::Rights { before, wanted, .. } => {
-            let before = before.as_ref().map(|before| before.text.as_bytes());
-            format!("{mark} {kind} {name}{}", indented(&difference(before, wanted.text.as_bytes())))
-        }
-        Step::Put { key, before, value } => {
-            let now = before.as_ref().map(|before| before.value.as_slice());
-            let is_short =
-                |value: &[u8]| value.len() <= 60 && !value.contains(&b'\n') && std::str::from_utf8(value).is_ok();
-            let shown = |value: &[u8]| shortened(&text::shown_name(value));
-            let flags = before.as_ref().map_or(0, |before| before.flags);
-            let flags =
-                if flags == value.flags { String::new() } else { format!("  flags {flags} → {}", value.flags) };
-            let by = format!("{flags}{}{}", locked(step), by(key));
-            match now {
-                Some(now) if now == value.bytes => format!("{mark} {name}{by}"),
-                Some(now) if is_short(now) && is_short(&value.bytes) => {
-                    format!("{mark} {name}  {} → {}{by}", shown(now), shown(&value.bytes))
-                }
-                None if is_short(&value.bytes) => format!("{mark} {name}  {}{by}", shown(&value.bytes)),
-                _ => format!("{mark} {name}{by}{}", indented(&difference(now, &value.bytes))),
-            }
-        }
-        Step::Delete { before } => {
-            let note = if is_applied || before.session.is_some() { "" } else { "  (only with --prune)" };
-            format!("{mark} {name}{note}{}{}", locked(step), by(before.name()))
-        }
-    }
-}
-
-fn locked(step: &Step) -> String {
-    step.lock().map_or_else(String::new, |session| format!("  (stays: locked by the session {session})"))
-}
-
-fn indented(lines: &[String]) -> String {
-    lines.iter().map(|line| format!("\n    {line}")).collect()
 }

@@ -1,15 +1,11 @@
 //! What has to change in the cluster so that it has what the folder has. A pure function.
 
-use super::folder::{Folder, Rights, Subject, Value};
-use konsul_api::kv::KvEntry;
-use std::collections::BTreeMap;
+use super::folder::{Folder, Subject, Value, is_for_locking};
+use konsul_api::kv::{KvEntry, NOTIFICATIONS};
+use std::collections::{BTreeMap, HashMap};
 
-/// What the cluster has of that which the folder is about.
-#[derive(Debug, Default)]
-pub(super) struct Cluster {
-    pub(super) keys: BTreeMap<Vec<u8>, KvEntry>,
-    pub(super) rights: BTreeMap<Subject, KnownRights>,
-}
+/// The keys of the cluster that a folder is about.
+pub(super) type Entries = BTreeMap<Vec<u8>, KvEntry>;
 
 /// A policy or a role of the cluster.
 #[derive(Debug, Clone)]
@@ -20,12 +16,33 @@ pub(super) struct KnownRights {
     pub(super) text: String,
 }
 
+/// A policy or a role, as it is to be written.
+#[derive(Debug, Clone)]
+pub(super) struct Rights {
+    /// The rules, or the role in JSON.
+    pub(super) text: String,
+    /// The object for the server. Everything in it is either in `text`, or unchanged.
+    pub(super) body: serde_json::Value,
+}
+
 /// One change of the cluster.
 #[derive(Debug, Clone)]
 pub(super) enum Step {
-    Rights { subject: Subject, before: Option<KnownRights>, wanted: Rights },
-    Put { key: Vec<u8>, before: Option<KvEntry>, value: Value },
-    Delete { before: KvEntry },
+    Rights {
+        subject: Subject,
+        before: Option<KnownRights>,
+        wanted: Rights,
+    },
+    Put {
+        key: Vec<u8>,
+        before: Option<KvEntry>,
+        value: Value,
+    },
+    Delete {
+        before: KvEntry,
+        /// Whether the plan deletes more than half of the keys below the prefix of this key.
+        is_of_most: bool,
+    },
 }
 
 /// Identifies a step, and what it replaces.
@@ -42,15 +59,15 @@ impl Step {
         match self {
             Self::Rights { subject: (kind, name), .. } => (kind, name.as_bytes()),
             Self::Put { key, .. } => ("key", key),
-            Self::Delete { before } => ("key", before.name()),
+            Self::Delete { before, .. } => ("key", before.name()),
         }
     }
 
-    /// The session that holds the key as a lock. Such a key belongs to its holder, and is never changed.
-    pub(super) fn lock(&self) -> Option<&str> {
+    /// The lock or semaphore that has the name of a file. Such a key belongs to its clients, and is never changed.
+    pub(super) fn lock(&self) -> Option<&KvEntry> {
         match self {
-            Self::Put { before: Some(before), .. } | Self::Delete { before } => before.session.as_deref(),
-            Self::Put { before: None, .. } | Self::Rights { .. } => None,
+            Self::Put { before, .. } => before.as_ref().filter(|before| is_lock(before)),
+            Self::Delete { .. } | Self::Rights { .. } => None,
         }
     }
 
@@ -65,7 +82,7 @@ impl Step {
         match self {
             Self::Rights { before, .. } => before.as_ref().map_or(0, |before| before.modify_index),
             Self::Put { before, .. } => before.as_ref().map_or(0, |before| before.modify_index),
-            Self::Delete { before } => before.modify_index,
+            Self::Delete { before, .. } => before.modify_index,
         }
     }
 
@@ -75,46 +92,48 @@ impl Step {
     }
 }
 
-/// Returns the steps in the order in which they are made: a client never has a role without its policies.
-pub(super) fn plan(folder: &Folder, cluster: &Cluster) -> Vec<Step> {
+fn is_lock(entry: &KvEntry) -> bool {
+    entry.session.is_some() || is_for_locking(entry.name(), entry.flags)
+}
+
+/// Whether programs coordinate through this key, so that it is not configuration. This includes a lock that is between two holders.
+pub(super) fn is_of_programs(entry: &KvEntry) -> bool {
+    is_lock(entry) || entry.lock_index > 0 || entry.key == NOTIFICATIONS
+}
+
+/// Returns the steps for keys: first the writes, then the deletions.
+pub(super) fn plan(folder: &Folder, entries: &Entries) -> Vec<Step> {
     let mut steps = Vec::new();
-    for (subject, wanted) in &folder.rights {
-        let before = cluster.rights.get(subject);
-        if before.is_none_or(|before| before.text != wanted.text) {
-            steps.push(Step::Rights { subject: subject.clone(), before: before.cloned(), wanted: wanted.clone() });
-        }
-    }
     for (key, value) in &folder.keys {
-        let before = cluster.keys.get(key);
+        let before = entries.get(key);
         if before.is_none_or(|before| before.value != value.bytes || before.flags != value.flags) {
             steps.push(Step::Put { key: key.clone(), before: before.cloned(), value: value.clone() });
         }
     }
-    let is_extra = |key: &[u8]| folder.owns(key) && !folder.keys.contains_key(key) && !folder.skips(key);
-    steps.extend(
-        cluster.keys.values().filter(|entry| is_extra(entry.name())).map(|e| Step::Delete { before: e.clone() }),
-    );
+    let mut extra = Vec::new();
+    // For each prefix, the number of deleted keys less the number of those that stay.
+    let mut balance: HashMap<&str, i64> = HashMap::new();
+    for (key, entry) in entries {
+        let Some(prefix) = folder.scope.owner(key) else { continue };
+        if folder.keys.contains_key(key) {
+            *balance.entry(prefix).or_default() -= 1;
+        } else if !is_of_programs(entry) && !folder.skips(key) {
+            *balance.entry(prefix).or_default() += 1;
+            extra.push((prefix, entry));
+        }
+    }
+    let deletion =
+        |(prefix, entry): (&str, &KvEntry)| Step::Delete { before: entry.clone(), is_of_most: balance[prefix] > 0 };
+    steps.extend(extra.into_iter().map(deletion));
     steps
-}
-
-/// Returns a prefix of which more than half of the keys would be deleted.
-pub(super) fn mostly_deleted<'f>(folder: &'f Folder, cluster: &Cluster, steps: &[Step]) -> Option<&'f [u8]> {
-    let is_most = |prefix: &&Vec<u8>| {
-        let deleted =
-            steps.iter().filter(|step| matches!(step, Step::Delete { before } if before.name().starts_with(prefix)));
-        let all = cluster.keys.keys().filter(|key| key.starts_with(prefix)).count();
-        deleted.count() * 2 > all
-    };
-    folder.prefixes.iter().find(is_most).map(Vec::as_slice)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{super::folder::role_text, *};
-    use konsul_api::acl::{Link, Role};
+    use super::{super::scope::Scope, *};
 
-    fn entry(key: &str, value: &str, modify_index: u64) -> (Vec<u8>, KvEntry) {
-        let entry = KvEntry {
+    fn entry(key: &str, value: &str, modify_index: u64) -> KvEntry {
+        KvEntry {
             lock_index: 0,
             key: key.to_owned(),
             flags: 0,
@@ -123,57 +142,52 @@ mod tests {
             create_index: 1,
             modify_index,
             key_bytes: Vec::new(),
-        };
-        (key.into(), entry)
+        }
     }
 
-    fn folder(keys: &[(&str, &str)]) -> Folder {
+    fn planned(prefixes: &[&str], keys: &[(&str, &str)], entries: Vec<KvEntry>) -> Vec<String> {
         let keys = keys.iter().map(|(key, value)| ((*key).into(), Value { bytes: (*value).into(), flags: 0 }));
-        Folder { prefixes: vec![b"app/".to_vec()], keys: keys.collect(), ..Folder::default() }
-    }
-
-    fn told(steps: &[Step]) -> Vec<String> {
-        let told = |step: &Step| {
-            let (kind, name) = step.subject();
-            let does = if matches!(step, Step::Delete { .. }) { "delete" } else { "write" };
-            format!("{does} {kind} {} over {}", String::from_utf8_lossy(name), step.shown().index)
+        let scope = Scope::of(prefixes.iter().map(|prefix| (*prefix).to_owned()).collect());
+        let folder = Folder { scope, keys: keys.collect(), ..Folder::default() };
+        let described = |step: &Step| {
+            let does = match step {
+                Step::Delete { is_of_most: true, .. } => "delete with most",
+                Step::Delete { .. } => "delete",
+                Step::Put { .. } | Step::Rights { .. } if step.lock().is_some() => "keep",
+                Step::Put { .. } | Step::Rights { .. } => "write",
+            };
+            format!("{does} {} at {}", String::from_utf8_lossy(step.subject().1), step.index())
         };
-        steps.iter().map(told).collect()
+        let entries = entries.into_iter().map(|entry| (entry.name().to_vec(), entry)).collect();
+        plan(&folder, &entries).iter().map(described).collect()
     }
 
     #[test]
     fn only_differences_are_steps_and_deletions_come_last() {
-        let cluster = Cluster {
-            keys: [entry("app/a", "1", 5), entry("app/b", "old", 6), entry("app/old", "x", 7), entry("other", "x", 8)]
-                .into(),
-            ..Cluster::default()
-        };
-        let folder = folder(&[("app/a", "1"), ("app/b", "new"), ("app/c", "3")]);
-        let steps = plan(&folder, &cluster);
-        assert_eq!(told(&steps), ["write key app/b over 6", "write key app/c over 0", "delete key app/old over 7"]);
-        assert_eq!(mostly_deleted(&folder, &cluster, &steps), None);
+        let entries =
+            vec![entry("app/a", "1", 5), entry("app/b", "old", 6), entry("app/old", "x", 7), entry("other", "x", 8)];
+        let steps = planned(&["app/"], &[("app/a", "1"), ("app/b", "new"), ("app/c", "3")], entries);
+        assert_eq!(steps, ["write app/b at 6", "write app/c at 0", "delete app/old at 7"]);
     }
 
     #[test]
-    fn the_deletion_of_most_keys_is_noticed() {
-        let cluster = Cluster { keys: [entry("app/a", "1", 5), entry("app/b", "2", 6)].into(), ..Cluster::default() };
-        let folder = folder(&[("app/new", "1")]);
-        let steps = plan(&folder, &cluster);
-        assert_eq!(mostly_deleted(&folder, &cluster, &steps), Some(b"app/".as_slice()));
+    fn the_deletion_of_most_keys_is_noticed_for_each_prefix() {
+        let entries = vec![entry("a/1", "", 5), entry("a/2", "", 6), entry("b/1", "", 7)];
+        let steps = planned(&["a/", "b/"], &[("a/1", ""), ("b/new", "")], entries);
+        assert_eq!(steps, ["write b/new at 0", "delete a/2 at 6", "delete with most b/1 at 7"]);
     }
 
     #[test]
-    fn a_role_is_the_same_whatever_the_cluster_adds() {
-        let link = |id: &str| Link { id: id.to_owned(), name: "web".to_owned() };
-        let role = |id: &str| Role { name: "r".to_owned(), policies: vec![link(id)], ..Role::default() };
-        let known = Role { id: "1".to_owned(), hash: "h".to_owned(), modify_index: 9, ..role("77") };
-        let known = KnownRights { text: role_text(&known), id: known.id, modify_index: known.modify_index };
-        let wanted = |role| Rights { text: role_text(&role), body: serde_json::Value::Null };
-        let subject = ("role", "r".to_owned());
-        let mut folder = Folder { rights: [(subject.clone(), wanted(role("")))].into(), ..Folder::default() };
-        let cluster = Cluster { rights: [(subject.clone(), known)].into(), ..Cluster::default() };
-        assert!(plan(&folder, &cluster).is_empty());
-        folder.rights.insert(subject, wanted(Role { policies: Vec::new(), ..role("") }));
-        assert_eq!(told(&plan(&folder, &cluster)), ["write role r over 9"]);
+    fn locks_and_semaphores_are_neither_deleted_nor_overwritten() {
+        let held = |key| KvEntry { session: Some("s".to_owned()), ..entry(key, "", 5) };
+        let entries = vec![
+            held("app/held"),
+            held("app/file"),
+            KvEntry { lock_index: 3, ..entry("app/released", "", 5) },
+            KvEntry { flags: 16_210_313_421_097_356_768, ..entry("app/convert/contender", "", 5) },
+            entry("app/convert/.lock", "", 5),
+            entry(NOTIFICATIONS, "", 5),
+        ];
+        assert_eq!(planned(&[""], &[("app/file", "x")], entries), ["keep app/file at 5"]);
     }
 }

@@ -10,15 +10,15 @@ use std::borrow::Cow;
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entry<'a> {
     /// The key. In an answer of the server it has replacement characters where the key is not text.
-    #[serde(alias = "Key", borrow, default, skip_serializing_if = "Option::is_none")]
+    #[serde(alias = "Key", alias = "KEY", borrow, default, skip_serializing_if = "Option::is_none")]
     key: Option<Cow<'a, str>>,
     /// The key in base64, if it is not text.
     #[serde(alias = "KeyBase64", borrow, default, skip_serializing_if = "Option::is_none")]
     key_base64: Option<Cow<'a, str>>,
     /// The value in base64. Absent or null when empty.
-    #[serde(alias = "Value", borrow, default)]
+    #[serde(alias = "Value", alias = "VALUE", borrow, default)]
     pub(crate) value: Option<Cow<'a, str>>,
-    #[serde(alias = "Flags", default)]
+    #[serde(alias = "Flags", alias = "FLAGS", default)]
     pub(crate) flags: u64,
 }
 
@@ -40,7 +40,9 @@ impl<'a> Entry<'a> {
     }
 
     pub(crate) fn bytes(&self) -> Result<Vec<u8>, base64::DecodeError> {
-        self.value.as_ref().map_or_else(|| Ok(Vec::new()), |text| STANDARD.decode(text.as_bytes()))
+        let text = self.value.as_deref().unwrap_or_default();
+        // base64(1) breaks long lines.
+        STANDARD.decode(text).or_else(|_| STANDARD.decode(text.replace(['\r', '\n'], "")))
     }
 
     /// Returns the exact bytes of the key.
@@ -221,6 +223,7 @@ mod tests {
         for text in [
             r#"{"key":"a\nb","value":"eA==","flags":7}"#,
             r#"{"key":"a\nb","flags":7,"value":"eA=="}"#,
+            r#"{"KEY":"a\nb","FLAGS":7,"VALUE":"eA\r\n==\n"}"#,
             r#"{"LockIndex":0,"Key":"a\nb","Flags":7,"Value":"eA==","CreateIndex":1,"ModifyIndex":2}"#,
         ] {
             let entry: Entry<'_> = serde_json::from_str(text).expect("an entry");

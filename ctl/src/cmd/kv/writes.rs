@@ -44,7 +44,7 @@ pub(super) enum Reply {
     Refused { error: String },
 }
 
-/// Divides writes into requests with up to `written_max` written keys. A key that is not text, or has a large value, is alone. An error of
+/// Divides writes into requests with up to `written_max` keys, or more if all of them are deleted. A key that is not text, or has a large value, is alone. An error of
 /// `writes` replaces the request that it would belong to.
 pub(crate) fn batches(
     writes: impl IntoIterator<Item = anyhow::Result<Write>>,
@@ -54,16 +54,17 @@ pub(crate) fn batches(
     let mut next = move || -> anyhow::Result<Vec<Write>> {
         let mut batch: Vec<Write> = Vec::new();
         let mut bytes = 0;
+        let mut has_value = false;
         while let Some(write) = writes.next_if(|next| match (next, batch.last()) {
             (Err(_), _) | (Ok(_), None) => true,
             (Ok(next), Some(last)) => {
-                let count_max = if next.value.is_some() { written_max } else { DELETED_MAX };
-                let is_alike = last.is_text() && next.is_text() && last.value.is_some() == next.value.is_some();
-                is_alike && batch.len() < count_max && bytes + next.weight() <= BYTES_MAX
+                let count_max = if has_value || next.value.is_some() { written_max } else { DELETED_MAX };
+                last.is_text() && next.is_text() && batch.len() < count_max && bytes + next.weight() <= BYTES_MAX
             }
         }) {
             let write = write?;
             bytes += write.weight();
+            has_value |= write.value.is_some();
             batch.push(write);
         }
         Ok(batch)
@@ -104,7 +105,9 @@ pub(super) fn request(mut batch: Vec<Write>, is_atomic: bool) -> anyhow::Result<
             None => ApiRequest::delete(path.flag("undoable", true)),
         });
     }
-    let is_deletion = batch.iter().all(|write| write.value.is_none());
+    let has_deletion = batch.iter().any(|write| write.value.is_none());
+    // The server checks that the history has space for the deleted values, so they must not come after replaced ones.
+    batch.sort_by_key(|write| write.value.is_some());
     let op = |Write { key, value, index }| {
         let key = String::from_utf8(key)?;
         Ok(match (value, index) {
@@ -115,7 +118,8 @@ pub(super) fn request(mut batch: Vec<Write>, is_atomic: bool) -> anyhow::Result<
         })
     };
     let ops = batch.into_iter().map(op).collect::<anyhow::Result<Vec<BatchOp>>>()?;
-    ApiRequest::put(Path::new("/v1/batch").flag("undoable", is_deletion)).json(&BatchRequest { atomic: is_atomic, ops })
+    ApiRequest::put(Path::new("/v1/batch").flag("undoable", has_deletion))
+        .json(&BatchRequest { atomic: is_atomic, ops })
 }
 
 /// Sends one of these batches, and returns the number of writes that applied.

@@ -36,8 +36,20 @@ pub(super) fn control(ctl: &Ctl, node: SocketAddr, as_administrator: &str) {
     assert!(ctl.failed(node, &format!("acl token delete {accessor}")).contains("403"));
     logins(ctl, node);
     parts(ctl, node);
+    folder(ctl, node);
     ctl.done(node, "acl policy delete app");
     ctl.done(node, "acl disable");
+}
+
+/// Tests a folder with a key, a policy and a role, which the follower checks.
+fn folder(ctl: &Ctl, node: SocketAddr) {
+    for (name, content) in [("kv/new", "1"), ("acl/policies/new.hcl", ""), ("acl/roles/new.json", r#"{"Name":"new"}"#)]
+    {
+        let path = ctl.dir.path().join("config").join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, content).unwrap();
+    }
+    assert_eq!(ctl.failed(node, "diff config"), "", "differences, and no error");
 }
 
 /// Tests the history of keys, which names the token of each change.

@@ -1,7 +1,7 @@
 //! The commands of konsulctl that use the operations of the API.
 
 /// Method, path and command of every operation, except those that only Consul's clients need.
-pub(super) const COVERAGE: [(&str, &str, &str); 100] = [
+pub(super) const COVERAGE: [(&str, &str, &str); 103] = [
     ("GET", "/v1/kv/{key}", "kv get"),
     ("PUT", "/v1/kv/{key}", "kv put"),
     ("DELETE", "/v1/kv/{key}", "kv delete"),
@@ -39,6 +39,9 @@ pub(super) const COVERAGE: [(&str, &str, &str); 100] = [
     ("PUT", "/v1/acl/token/{token}", "acl enable"),
     ("GET", "/v1/acl/refusals", "acl refusals"),
     ("POST", "/v1/internal/acl/authorize", "acl can"),
+    ("GET", "/v1/internal/validate/key", "diff"),
+    ("POST", "/v1/internal/validate/policy", "diff"),
+    ("POST", "/v1/internal/validate/role", "diff"),
     ("GET", "/v1/acl/who", "acl who"),
     ("PUT", "/v1/acl/token", "acl token create"),
     ("GET", "/v1/acl/tokens", "acl token list"),

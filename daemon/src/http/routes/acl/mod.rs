@@ -9,6 +9,7 @@ mod named;
 mod policy;
 mod role;
 mod token;
+mod validate;
 
 use crate::acl::Guard;
 use crate::cluster::audit::event;
@@ -92,6 +93,20 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[DC, PRETTY])
         .body(RequestBody::json::<Vec<Authorization>>())
         .handler(Handler::Member(|context, request, body| Box::pin(mode::authorize(context, request, body)))),
+    RouteBuilder::new(Method::Post, "/v1/internal/validate/policy", "Check a policy without storing it")
+        .acl(Acl::Read(Resource::Acl))
+        .body(RequestBody::json::<body::PolicyBody>())
+        .with_json_errors()
+        .handler(Handler::Member(|context, request, body| Box::pin(validate::policy(context, request, body)))),
+    RouteBuilder::new(
+        Method::Post,
+        "/v1/internal/validate/role",
+        "Check a role, except for its links, without storing it",
+    )
+    .acl(Acl::Read(Resource::Acl))
+    .body(RequestBody::json::<body::RoleBody>())
+    .with_json_errors()
+    .handler(Handler::Member(|context, request, body| Box::pin(validate::role(context, request, body)))),
     RouteBuilder::get("/v1/acl/mode", "Read whether access control is off, watched or on")
         // Clients and operators use this to find out why a request is refused.
         .acl(Acl::OwnToken)
@@ -114,7 +129,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .acl(Acl::OwnToken)
         .params(&[DC])
         .handler(Handler::Member(|context, _, _| Box::pin(before_policies(context)))),
-    read("/v1/acl/refusals", "List the requests that this node refused, or would have refused")
+    read("/v1/acl/refusals", "List the requests that the servers and agents refused, or would have refused")
         .params(&[PRETTY])
         .with_json_errors()
         .handler(Handler::Member(|context, request, _| Box::pin(mode::refusals(context, request)))),

@@ -15,12 +15,13 @@ use crate::http::protocol::body::Body;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::headers::{self, value};
 use crate::http::protocol::query::QueryString;
-use crate::http::protocol::upload::{self, Upload};
+use crate::http::protocol::upload::{self, Limit, Upload};
 use crate::http::read::Query;
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder};
+use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder, done};
 use crate::http::routes::session::id;
 use bytes::Bytes;
 use hyper::Response;
+use konsul_api::number::to_u64;
 use konsul_state::{KEY_BYTES_MAX, Keep, KvWrite, Level, LockWrite, Resource};
 use query::{KvQuery, Shape};
 use std::sync::Arc;
@@ -42,6 +43,11 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[KEY, RECURSE_DELETE, CAS_DELETE, UNDOABLE, LITERAL, DC])
         .acl(Acl::Write(Resource::Key))
         .handler(Handler::Member(|context, request, _| Box::pin(delete(context, request)))),
+    RouteBuilder::get("/v1/internal/validate/key", "Check whether a key and a value of these sizes can be written")
+        .params(&[KEY_BYTES, VALUE_BYTES])
+        .acl(Acl::OwnToken)
+        .with_json_errors()
+        .handler(Handler::Member(|context, request, _| done(validate(context, request)))),
 ];
 
 const PATH: &str = "/v1/kv/{key}";
@@ -63,6 +69,8 @@ const LITERAL: Param = Param::new(
 const UNDOABLE: Param =
     Param::new("undoable", "Keep the old values in the history in any case; if it cannot keep them, change nothing.");
 const RAW: Param = Param::new("raw", "Return the value itself instead of JSON.");
+const KEY_BYTES: Param = Param::new("key_bytes", "The length of the key.");
+const VALUE_BYTES: Param = Param::new("value_bytes", "The length of the value.");
 
 /// `GET`: reads one entry, a value, a tree, or a list of keys.
 fn read(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
@@ -152,6 +160,22 @@ async fn propose(context: &Context, request: &ApiRequest<'_>, write: KvWrite<'_>
     let trees = audited::deleted_trees([&write]);
     let written = audited::deleting(context, request, &trees, proposed, |written| written.outcome).await?;
     Ok(truth(written.outcome, request.pretty()))
+}
+
+/// Checks sizes against the limits of a write, so that a client finds a mistake before its first write.
+fn validate(context: &Context, request: &ApiRequest<'_>) -> Result<Response<Body>, ApiError> {
+    let key_bytes = request.query.uint(KEY_BYTES.name)?.unwrap_or(0);
+    let value_bytes = request.query.uint(VALUE_BYTES.name)?.unwrap_or(0);
+    let Limit { bytes_max, advice } = context.value_limit();
+    if key_bytes > to_u64(KEY_BYTES_MAX) {
+        let text = format!("the key has {key_bytes} bytes; at most {KEY_BYTES_MAX} are accepted");
+        return Err(ApiError::bad_request(text));
+    }
+    if value_bytes > bytes_max {
+        let text = format!("the value has {value_bytes} bytes; at most {bytes_max} are accepted. {advice}");
+        return Err(ApiError::bad_request(text));
+    }
+    Ok(truth(true, false))
 }
 
 fn may_write(guard: &Guard, key: &[u8]) -> Result<(), ApiError> {

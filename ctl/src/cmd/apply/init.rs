@@ -1,0 +1,251 @@
+//! `konsulctl apply --init`: writes keys of the cluster into a folder.
+
+use super::{
+    folder::{Folder, MORE, Value, is_stray, read_lines, value_of},
+    plan::is_of_programs,
+    scope::{EMPTY_MANIFEST, MANIFEST, Scope, extended, read_manifest},
+};
+use crate::{cmd::kv::Entry, context::Context, exit::Exit, file, output::counted, path::Path as ApiPath};
+use anyhow::{Context as _, bail, ensure};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use konsul_api::{kv::KvEntry, number::to_u64};
+use std::{
+    collections::{BTreeMap, HashMap},
+    fs,
+    path::{Path, PathBuf},
+};
+
+/// Most file systems have no longer names.
+const NAME_BYTES_MAX: usize = 255;
+
+type Keys = BTreeMap<Vec<u8>, Value>;
+
+pub(super) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &Context) -> anyhow::Result<Exit> {
+    let name = prefix.trim_matches('/');
+    let prefix = prefix_of(name);
+    let manifest = manifest_with(dir, name, ignore)?;
+    let scope = Scope::parse(&manifest, dir)?;
+    let mut entries: Vec<KvEntry> = context.client.list(ApiPath::kv(&prefix).flag("recurse", true)).await?;
+    // A token with more rights would later prune the keys that this one cannot see.
+    if context.client.was_shortened() {
+        bail!("the token may not read all keys below {prefix}");
+    }
+    if entries.is_empty() {
+        bail!("no key begins with {prefix}; to begin with a file, write {}/kv/{prefix}NAME", dir.display());
+    }
+    let all = entries.len();
+    entries.retain(|entry| !is_of_programs(entry) && !scope.ignores(entry.name()));
+    if entries.is_empty() {
+        bail!("all keys below {prefix} are locks or are ignored, so there is nothing to write");
+    }
+    if entries.len() < all {
+        let count = counted(to_u64(all - entries.len()), "key");
+        context.output.note(&format!("left out, because they are locks or are ignored: {count}"));
+    }
+    let keys =
+        entries.into_iter().map(|entry| (entry.name().to_vec(), Value { flags: entry.flags, bytes: entry.value }));
+    let keys = keys.collect();
+    write(dir, name, &keys, &manifest)?;
+    let count = to_u64(keys.len());
+    let shown = format!("{} written to {}", counted(count, "key"), dir.display());
+    context.output.result(&serde_json::json!({ "keys": count }), || shown)
+}
+
+fn prefix_of(name: &str) -> String {
+    if name.is_empty() { String::new() } else { format!("{name}/") }
+}
+
+/// Returns the manifest of the folder with a further prefix. A folder without a manifest keeps the prefixes that its files imply.
+fn manifest_with(dir: &Path, name: &str, ignore: &[String]) -> anyhow::Result<String> {
+    let mut prefixes = vec![prefix_of(name)];
+    let before = read_manifest(dir)?;
+    if before.is_none() && dir.exists() {
+        prefixes.extend_from_slice(Folder::read(dir)?.scope.prefixes());
+    }
+    extended(before.as_deref().unwrap_or(EMPTY_MANIFEST), &prefixes, ignore)
+}
+
+/// Writes the keys below `name` into a folder that has none of them yet. They appear there together, and before the manifest names their
+/// prefix, so that an interrupted command leaves no folder that owns keys which it lacks.
+fn write(dir: &Path, name: &str, keys: &Keys, manifest: &str) -> anyhow::Result<()> {
+    let root = dir.join("kv");
+    let aside = dir.join(".apply-init");
+    // Without it, no key below the name can be a file.
+    let place = (name.is_empty() || path_of(name.as_bytes()).is_some()).then(|| root.join(name));
+    if let Some(place) = place.as_ref().filter(|place| place.exists()) {
+        bail!("{} exists already; to replace it by the keys of the cluster, remove it first", place.display());
+    }
+    let failed = |path: &Path| format!("write {}", path.display());
+    let clear = || if aside.exists() { fs::remove_dir_all(&aside).with_context(|| failed(&aside)) } else { Ok(()) };
+    clear()?;
+    write_files(&aside.join("kv"), keys, &root.join(MORE))?;
+    write_file(&aside.join(MANIFEST), manifest.as_bytes())?;
+    let moved = |from: PathBuf, to: &Path| {
+        if !from.exists() {
+            return Ok(());
+        }
+        let parent = to.parent().unwrap_or(dir);
+        fs::create_dir_all(parent).and_then(|()| fs::rename(from, to)).with_context(|| failed(to))
+    };
+    if !name.is_empty() {
+        moved(aside.join("kv").join(MORE), &root.join(MORE))?;
+    }
+    if let Some(place) = place {
+        moved(aside.join("kv").join(name), &place)?;
+    }
+    moved(aside.join(MANIFEST), &dir.join(MANIFEST))?;
+    clear()
+}
+
+/// Writes the keys below `root`. `more`: the file with the lines that the folder has so far, which are kept.
+fn write_files(root: &Path, keys: &Keys, more: &Path) -> anyhow::Result<()> {
+    let mut lines = Vec::new();
+    let mut before = Keys::new();
+    if more.exists() {
+        before.extend(read_lines(more)?);
+        lines = file::text_file(more).with_context(|| format!("read {}", more.display()))?.into_bytes();
+    }
+    if lines.last().is_some_and(|last| *last != b'\n') {
+        lines.push(b'\n');
+    }
+    let mut spellings = HashMap::new();
+    for (key, value) in keys {
+        if let Some(line) = before.get(key) {
+            ensure!(line == value, "{} has another value of {} already", more.display(), String::from_utf8_lossy(key));
+            continue;
+        }
+        let below = [key.as_slice(), b"/"].concat();
+        // A file cannot have the name of a folder.
+        let is_folder = keys.range(below.clone()..).next().is_some_and(|(next, _)| next.starts_with(&below));
+        let content = if value.flags == 0 && !is_folder { content_of(&value.bytes) } else { None };
+        match path_of(key).zip(content).filter(|(name, _)| claim(&mut spellings, name)) {
+            Some((name, content)) => write_file(&root.join(name), &content)?,
+            None => {
+                serde_json::to_writer(&mut lines, &Entry::of(key, &STANDARD.encode(&value.bytes), value.flags))?;
+                lines.push(b'\n');
+            }
+        }
+    }
+    if lines.is_empty() { Ok(()) } else { write_file(&root.join(MORE), &lines) }
+}
+
+#[expect(clippy::disallowed_methods, reason = "the cluster still has the keys")]
+fn write_file(path: &Path, content: &[u8]) -> anyhow::Result<()> {
+    let written = fs::create_dir_all(file::parent(path)).and_then(|()| fs::write(path, content));
+    written.with_context(|| format!("write {}", path.display()))
+}
+
+/// Records the spelling of a path and of its folders. Returns `false` if one of them differs only in case from an earlier one, because
+/// macOS and Windows would treat both as the same.
+fn claim<'p>(spellings: &mut HashMap<String, &'p str>, path: &'p str) -> bool {
+    let mut parts = path.match_indices('/').map(|(at, _)| &path[..at]).chain([path]);
+    parts.all(|part| *spellings.entry(part.to_lowercase()).or_insert(part) == part)
+}
+
+/// Returns the path of the file for a key, if it can have one.
+fn path_of(key: &[u8]) -> Option<&str> {
+    let text = std::str::from_utf8(key).ok()?;
+    let is_name = |name: &str| {
+        !name.is_empty()
+            && !is_stray(name)
+            // Git refuses this name, which stands for `.git` on Windows.
+            && !name.eq_ignore_ascii_case("git~1")
+            && name.len() <= NAME_BYTES_MAX
+            && !name.chars().any(char::is_control)
+    };
+    (text.split('/').next() != Some(MORE) && text.split('/').all(is_name)).then_some(text)
+}
+
+/// Returns the content of a file that stands for this value, if there is one.
+fn content_of(value: &[u8]) -> Option<Vec<u8>> {
+    let end: &[u8] = if value.is_empty() { b"" } else { b"\n" };
+    let contents = [[value, end].concat(), value.to_vec()];
+    contents.into_iter().find(|content| value_of(content.clone()) == value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn init(dir: &Path, name: &str, keys: &Keys) -> anyhow::Result<()> {
+        write(dir, name, keys, &manifest_with(dir, name, &[])?)
+    }
+
+    fn value(bytes: &[u8], flags: u64) -> Value {
+        Value { bytes: bytes.to_vec(), flags }
+    }
+
+    #[test]
+    fn every_key_can_be_read_from_the_folder_again() {
+        let keys: [(&[u8], &[u8], u64); 24] = [
+            (b"app/blue", b"blue", 0),
+            (b"app/empty", b"", 0),
+            (b"app/end", b"blue\n", 0),
+            (b"app/return", b"blue\r", 0),
+            (b"app/lines", b"a\nb\n", 0),
+            (b"app/binary", b"\xff\0\n", 0),
+            (b"app/flags", b"x", 42),
+            (b"app/a", b"beside a folder", 0),
+            (b"app/a/b", b"x", 0),
+            (b"app/a.b", b"sorted before a/b", 0),
+            (b"app//b", b"x", 0),
+            (b"app/", b"x", 0),
+            (b"app/../up", b"x", 0),
+            (b"app/.hidden", b"x", 0),
+            (b"app/caf\xe9", b"x", 0),
+            (b"app/line\nbreak", b"x", 0),
+            (b"app/Color", b"the same file on some systems", 0),
+            (b"app/COLOR/size", b"x", 0),
+            (b"app/git~1", b"x", 0),
+            (b"app/README.md", b"x", 0),
+            (b"app/mark", b"\xef\xbb\xbfx", 0),
+            (b"app/utf16", b"\xff\xfex\0", 0),
+            (b"more.ndjson", b"x", 0),
+            (b"more.ndjson/x", b"x", 0),
+        ];
+        let keys: BTreeMap<Vec<u8>, Value> = keys.map(|(key, bytes, flags)| (key.to_vec(), value(bytes, flags))).into();
+        let dir = tempfile::tempdir().expect("directory");
+        init(dir.path(), "", &keys).expect("written");
+        let read = Folder::read(dir.path()).expect("read");
+        assert_eq!(read.keys, keys);
+        assert_eq!(read.scope.prefixes(), [""]);
+        assert!(["app/Color", "app/git~1"].iter().all(|name| !dir.path().join("kv").join(name).exists()));
+        assert_eq!(fs::read(dir.path().join("kv/app/blue")).expect("a file"), b"blue\n");
+    }
+
+    #[test]
+    fn keys_are_written_below_their_folder_and_only_once() {
+        let dir = tempfile::tempdir().expect("directory");
+        let keys = [(b"a/b/c".to_vec(), value(b"1", 0)), (b"a/b/".to_vec(), value(b"", 0))].into();
+        init(dir.path(), "a/b", &keys).expect("written");
+        assert_eq!(Folder::read(dir.path()).expect("read").keys, keys);
+        assert_eq!(fs::read_dir(dir.path()).expect("a folder").count(), 2, "only kv and the manifest");
+        let error = init(dir.path(), "a/b", &keys).expect_err("again").to_string();
+        assert!(error.contains("exists already"), "{error}");
+    }
+
+    #[test]
+    fn a_second_prefix_is_added_and_nothing_beside_the_keys_is_touched() {
+        let dir = tempfile::tempdir().expect("directory");
+        fs::create_dir(dir.path().join("up")).expect("a folder of the user");
+        let mut all = BTreeMap::new();
+        for (name, key) in [("a", "a/.x"), ("b", "b/.x"), ("c", "c/x"), ("../up", "../up/x"), (".d", ".d/x")] {
+            let keys = [(key.as_bytes().to_vec(), value(b"1", 0))].into();
+            init(dir.path(), name, &keys).expect("written");
+            all.extend(keys);
+        }
+        assert_eq!(Folder::read(dir.path()).expect("read").keys, all);
+        assert!(dir.path().join("up").is_dir());
+        let changed = [(b".d/x".to_vec(), value(b"2", 0))].into();
+        let error = init(dir.path(), ".d", &changed).expect_err("another value").to_string();
+        assert!(error.contains("has another value of .d/x already"), "{error}");
+    }
+
+    #[test]
+    fn the_first_manifest_of_a_folder_keeps_what_its_files_imply() {
+        let dir = tempfile::tempdir().expect("directory");
+        write_file(&dir.path().join("kv/old/web/color"), b"red").expect("a file");
+        init(dir.path(), "new", &[(b"new/db/host".to_vec(), value(b"1", 0))].into()).expect("written");
+        assert_eq!(Folder::read(dir.path()).expect("read").scope.prefixes(), ["new/", "old/web/"]);
+    }
+}

@@ -1,0 +1,169 @@
+//! Compares the policies and roles of a folder with those of the cluster, and writes them.
+
+use super::{
+    folder::{Folder, RightsFile},
+    plan::{KnownRights, Rights, Step},
+    validate::Validator,
+};
+use crate::{client::ApiRequest, context::Context, exit::usage};
+use konsul_api::acl::{Link, Policy, Role};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+/// The members of a role, as the server spells them.
+const ROLE_MEMBERS: [&str; 9] = [
+    "ID",
+    "Name",
+    "Description",
+    "Policies",
+    "ServiceIdentities",
+    "NodeIdentities",
+    "Hash",
+    "CreateIndex",
+    "ModifyIndex",
+];
+
+/// Returns the steps for policies, and then those for roles, so that a role never lacks its policies. Fails if a file is invalid.
+pub(super) async fn plan(folder: &Folder, validator: &Validator<'_>, context: &Context) -> anyhow::Result<Vec<Step>> {
+    if folder.rights.is_empty() {
+        return Ok(Vec::new());
+    }
+    let policies: Vec<Policy> = context.client.get("/v1/acl/policies").await?;
+    let ids: HashMap<String, String> = policies.into_iter().map(|policy| (policy.name, policy.id)).collect();
+    let roles: Vec<Role> = context.client.get("/v1/acl/roles").await?;
+    let roles: HashMap<&String, &Role> = roles.iter().map(|role| (&role.name, role)).collect();
+    let mut steps = Vec::new();
+    for (subject @ (kind, name), file) in &folder.rights {
+        let (before, wanted) = if *kind == "policy" {
+            let known = match ids.get(name) {
+                // Lists omit the rules.
+                Some(id) => Some(context.client.get(format!("/v1/acl/policy/{id}")).await?),
+                None => None,
+            };
+            (known.as_ref().map(known_policy), wanted_policy(name, file, known))
+        } else {
+            let wrong = |why: String| usage(format!("{}: {why}", file.path.display()));
+            let request = ApiRequest::post("/v1/internal/validate/role").bytes(file.text.clone());
+            let role = match validator.ask(&request, file.path.display()).await? {
+                Some(role) => role,
+                None => parsed_role(&file.text).map_err(wrong)?,
+            };
+            (roles.get(name).copied().map(known_role), wanted_role(name, role, folder, &ids).map_err(wrong)?)
+        };
+        if before.as_ref().is_some_and(|before| before.text == wanted.text) {
+            continue;
+        }
+        if *kind == "policy" {
+            let request = ApiRequest::post("/v1/internal/validate/policy").json(&wanted.body)?;
+            validator.ask::<bool>(&request, file.path.display()).await?;
+        }
+        steps.push(Step::Rights { subject: subject.clone(), before, wanted });
+    }
+    Ok(steps)
+}
+
+fn known_policy(policy: &Policy) -> KnownRights {
+    KnownRights { id: policy.id.clone(), modify_index: policy.modify_index, text: policy.rules.trim_end().to_owned() }
+}
+
+/// The file of a policy has only its rules, so everything else stays as it is.
+fn wanted_policy(name: &str, file: &RightsFile, known: Option<Policy>) -> Rights {
+    let Policy { description, datacenters, .. } = known.unwrap_or_default();
+    let body = json!({ "Name": name, "Rules": file.text, "Description": description, "Datacenters": datacenters });
+    Rights { text: file.text.trim_end().to_owned(), body }
+}
+
+fn known_role(role: &Role) -> KnownRights {
+    KnownRights { id: role.id.clone(), modify_index: role.modify_index, text: format!("{:#}", content(role.clone())) }
+}
+
+/// Returns the role as the cluster will store it. `ids`: those of the cluster's policies, by name.
+fn wanted_role(name: &str, mut role: Role, folder: &Folder, ids: &HashMap<String, String>) -> Result<Rights, String> {
+    if role.name != name {
+        return Err(format!("the member Name is {:?}, not {name:?}", role.name));
+    }
+    for link in &mut role.policies {
+        // The name counts if a link has both, because the policies of another cluster have other ids.
+        if link.name.is_empty() {
+            let found = ids.iter().find(|(_, id)| id.eq_ignore_ascii_case(&link.id));
+            link.name.clone_from(found.ok_or_else(|| format!("no policy has the ID {:?}", link.id))?.0);
+        } else if !ids.contains_key(&link.name) && !folder.rights.contains_key(&("policy", link.name.clone())) {
+            return Err(format!("neither the folder nor the cluster has the policy {:?}", link.name));
+        }
+    }
+    let mut seen = HashSet::new();
+    role.policies.retain(|link| seen.insert(link.name.clone()));
+    let body = content(role);
+    Ok(Rights { text: format!("{body:#}"), body })
+}
+
+/// Returns a role without what the cluster adds to it.
+fn content(mut role: Role) -> Value {
+    role.policies.iter_mut().for_each(|Link { id, .. }| id.clear());
+    let mut content = json!(role);
+    if let Some(members) = content.as_object_mut() {
+        members.retain(|name, _| !["ID", "Hash", "CreateIndex", "ModifyIndex"].contains(&name.as_str()));
+    }
+    content
+}
+
+/// Parses a role for a server that cannot do so in advance. Unlike the server, this accepts only one spelling of each member.
+fn parsed_role(text: &str) -> Result<Role, String> {
+    let wrong = |error: serde_json::Error| format!("not a role in JSON: {error}");
+    let members: BTreeMap<String, Value> = serde_json::from_str(text).map_err(wrong)?;
+    match members.keys().find(|name| !ROLE_MEMBERS.contains(&name.as_str())) {
+        Some(name) => Err(format!("the member {name:?} is unknown; a role has {}", ROLE_MEMBERS.join(", "))),
+        None => serde_json::from_str(text).map_err(wrong),
+    }
+}
+
+/// Writes a policy or a role. Returns `false` if it was changed since it was read.
+pub(super) async fn write(
+    kind: &str,
+    before: Option<KnownRights>,
+    body: &Value,
+    context: &Context,
+) -> anyhow::Result<bool> {
+    let mut path = format!("/v1/acl/{kind}");
+    if let Some(KnownRights { id, modify_index, .. }) = before {
+        path = format!("{path}/{id}");
+        let now: Value = context.client.get(&path).await?;
+        if now["ModifyIndex"] != modify_index {
+            return Ok(false);
+        }
+    }
+    let _written: Value = context.client.json(&ApiRequest::put(path).json(body)?).await?;
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wanted(text: &str) -> Result<String, String> {
+        let ids = [("web".to_owned(), "7a".to_owned())].into();
+        Ok(wanted_role("r", parsed_role(text)?, &Folder::default(), &ids)?.text)
+    }
+
+    #[test]
+    fn a_role_is_the_same_however_it_names_its_policies() {
+        let link = Link { id: "7a".to_owned(), name: "web".to_owned() };
+        let known = Role { id: "1".to_owned(), name: "r".to_owned(), policies: vec![link], ..Role::default() };
+        for links in [r#"{"Name":"web"}"#, r#"{"ID":"7A"}"#, r#"{"ID":"other","Name":"web"},{"ID":"7a"}"#] {
+            let file = format!(r#"{{"ID":"2","Name":"r","ModifyIndex":9,"Policies":[{links}]}}"#);
+            assert_eq!(wanted(&file), Ok(known_role(&known).text), "{links}");
+        }
+    }
+
+    #[test]
+    fn a_role_that_would_be_stored_differently_is_refused() {
+        for (file, why) in [
+            (r#"{"Name":"r","Policies":[{"Name":"wbe"}]}"#, "has the policy \"wbe\""),
+            (r#"{"Name":"r","Policies":[{"ID":"8"}]}"#, "no policy has the ID"),
+            (r#"{"Name":"r","policies":[]}"#, "is unknown"),
+            (r#"{"Name":"other"}"#, "the member Name"),
+        ] {
+            assert!(wanted(file).is_err_and(|error| error.contains(why)), "{file}");
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! The keys that a folder owns, and the file `konsul-apply.toml` that names them.
+
+use crate::{exit::usage, file};
+use anyhow::Context as _;
+use glob::Pattern;
+use serde::Deserialize;
+use std::{fs, io, path::Path};
+use toml::Spanned;
+
+/// The name of the file.
+pub(super) const MANIFEST: &str = "konsul-apply.toml";
+
+/// The file before `--init` adds its first prefix.
+pub(super) const EMPTY_MANIFEST: &str = "\
+# `konsulctl apply --prune` deletes the keys below these prefixes that have no file.
+prefixes = []
+
+# Keys that `diff` and `apply` leave alone, with all keys below them, such as \"app/db/password\" or \"*/secrets\".
+ignore = []
+";
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Manifest {
+    prefixes: Spanned<Vec<String>>,
+    ignore: Option<Spanned<Vec<String>>>,
+}
+
+/// The keys that a folder is responsible for.
+#[derive(Debug, Default)]
+pub(super) struct Scope {
+    /// Sorted, and none begins with another one.
+    prefixes: Vec<String>,
+    ignored: Vec<Pattern>,
+}
+
+impl Scope {
+    pub(super) fn of(mut prefixes: Vec<String>) -> Self {
+        prefixes.sort();
+        prefixes.dedup_by(|inner, outer| inner.starts_with(outer.as_str()));
+        Self { prefixes, ignored: Vec::new() }
+    }
+
+    /// Parses the manifest of the folder `dir`.
+    pub(super) fn parse(text: &str, dir: &Path) -> anyhow::Result<Self> {
+        let wrong = |why: String| usage(format!("{}: {why}", dir.join(MANIFEST).display()));
+        let Manifest { prefixes, ignore } = toml::from_str(text).map_err(|error| wrong(error.to_string()))?;
+        let prefixes = prefixes.into_inner();
+        if let Some(open) = prefixes.iter().find(|prefix| !prefix.is_empty() && !prefix.ends_with('/')) {
+            return Err(wrong(format!("the prefix {open:?} does not end with a slash")));
+        }
+        let mut scope = Self::of(prefixes);
+        for entry in ignore.map(Spanned::into_inner).unwrap_or_default() {
+            let name = entry.trim_end_matches('/');
+            let fixed = name.split(['*', '?', '[']).next().unwrap_or_default();
+            let is_near = |prefix: &String| prefix.starts_with(fixed) || fixed.starts_with(prefix.as_str());
+            let is_file = || !name.starts_with('/') && fs::symlink_metadata(dir.join("kv").join(name)).is_ok();
+            // An entry without effect would not protect the key that its author meant.
+            if name.is_empty() || !(scope.prefixes.iter().any(is_near) || is_file()) {
+                let why = format!("{entry:?} in `ignore` is below none of the prefixes; write the whole key");
+                return Err(wrong(why));
+            }
+            for pattern in [name.to_owned(), format!("{name}/*")] {
+                let pattern = Pattern::new(&pattern);
+                scope.ignored.push(pattern.map_err(|error| wrong(format!("{entry:?} in `ignore`: {}", error.msg)))?);
+            }
+        }
+        Ok(scope)
+    }
+
+    pub(super) fn prefixes(&self) -> &[String] {
+        &self.prefixes
+    }
+
+    /// Returns the prefix that this key is below.
+    pub(super) fn owner(&self, key: &[u8]) -> Option<&str> {
+        let after = self.prefixes.partition_point(|prefix| prefix.as_bytes() <= key);
+        self.prefixes[..after].last().map(String::as_str).filter(|prefix| key.starts_with(prefix.as_bytes()))
+    }
+
+    pub(super) fn ignores(&self, key: &[u8]) -> bool {
+        self.ignored.iter().any(|pattern| pattern.matches(&String::from_utf8_lossy(key)))
+    }
+}
+
+/// Returns the text of the manifest of a folder, if it has one.
+pub(super) fn read_manifest(dir: &Path) -> anyhow::Result<Option<String>> {
+    let path = dir.join(MANIFEST);
+    match file::text_file(&path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => Ok(None),
+        Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
+    }
+}
+
+/// Adds prefixes and ignored keys to the text of a manifest, and keeps its comments.
+pub(super) fn extended(text: &str, prefixes: &[String], ignore: &[String]) -> anyhow::Result<String> {
+    let parse = |text: &str| toml::from_str::<Manifest>(text).with_context(|| format!("read {MANIFEST}"));
+    let mut text = text.to_owned();
+    let list = parse(&text)?.prefixes;
+    insert(&mut text, &list, prefixes);
+    if parse(&text)?.ignore.is_none() && !ignore.is_empty() {
+        text.push_str("\nignore = []\n");
+    }
+    if let Some(list) = parse(&text)?.ignore {
+        insert(&mut text, &list, ignore);
+    }
+    Ok(text)
+}
+
+/// Inserts the entries that a list lacks at its beginning.
+fn insert(text: &mut String, list: &Spanned<Vec<String>>, entries: &[String]) {
+    let new = entries.iter().filter(|entry| !list.get_ref().contains(entry));
+    let mut quoted: Vec<String> = new.map(|entry| toml::Value::from(entry.as_str()).to_string()).collect();
+    if !list.get_ref().is_empty() {
+        quoted.push(String::new());
+    }
+    text.insert_str(list.span().start + 1, &quoted.join(", "));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(text: &str) -> anyhow::Result<Scope> {
+        Scope::parse(text, Path::new("config"))
+    }
+
+    #[test]
+    fn a_key_belongs_to_the_topmost_prefix() {
+        let scope = parsed(r#"prefixes = ["b/", "a/x/", "a/", "a-b/"]"#).expect("valid");
+        let owners = ["a/x/1", "a/z", "a-b/c", "a", "b/", "c/d", ""].map(|key| scope.owner(key.as_bytes()));
+        assert_eq!(owners, [Some("a/"), Some("a/"), Some("a-b/"), None, Some("b/"), None, None]);
+        assert_eq!(parsed(r#"prefixes = ["a/", ""]"#).expect("valid").owner(b"z"), Some(""));
+    }
+
+    #[test]
+    fn an_ignored_key_includes_the_keys_below_it() {
+        let scope = parsed("prefixes = ['app/']\nignore = ['app/db', 'app/tls/', '*/password']").expect("valid");
+        for key in ["app/db", "app/db/host", "app/tls/a/key", "app/x/y/password", "app/password/old"] {
+            assert!(scope.ignores(key.as_bytes()), "{key}");
+        }
+        assert!(!scope.ignores(b"app/db2") && !scope.ignores(b"app/passwords"));
+    }
+
+    #[test]
+    fn a_line_that_would_have_no_effect_is_refused() {
+        for (text, why) in [
+            ("prefixes = ['app']", "does not end with a slash"),
+            ("prefixes = ['app/']\nignored = []", "unknown field"),
+            ("ignore = []", "missing field"),
+            ("prefixes = ['app/']\nignore = ['password']", "write the whole key"),
+            ("prefixes = ['app/']\nignore = ['/app/password']", "write the whole key"),
+            ("prefixes = ['app/']\nignore = ['kv/app/password']", "write the whole key"),
+            ("prefixes = ['app/']\nignore = ['app/[a']", "in `ignore`: invalid range"),
+        ] {
+            let error = parsed(text).expect_err(text).to_string();
+            assert!(error.contains(why) && error.contains(MANIFEST), "{error}");
+        }
+    }
+
+    #[test]
+    fn an_extended_manifest_keeps_its_comments() {
+        let text = extended("# Ours.\nprefixes = [\"a/\"] # web\n", &["a/".into(), "b/".into()], &["b/key".into()]);
+        assert_eq!(text.expect("valid"), "# Ours.\nprefixes = [\"b/\", \"a/\"] # web\n\nignore = [\"b/key\"]\n");
+    }
+}

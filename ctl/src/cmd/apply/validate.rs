@@ -1,0 +1,72 @@
+//! Lets the server check what is to be written, with the parsers and limits that it uses for writes.
+
+use super::{folder::Folder, plan::Step};
+use crate::{
+    client::{ApiRequest, ClientError},
+    context::Context,
+    difference::visible,
+    exit::usage,
+    path::Path,
+};
+use hyper::StatusCode;
+use serde::de::DeserializeOwned;
+use std::{cell::Cell, fmt::Display};
+
+pub(super) struct Validator<'c> {
+    context: &'c Context,
+    /// Whether the server lacks the routes, as those up to version 0.3 do.
+    is_unsupported: Cell<bool>,
+}
+
+impl<'c> Validator<'c> {
+    pub(super) fn new(context: &'c Context) -> Self {
+        Self { context, is_unsupported: Cell::new(false) }
+    }
+
+    /// Fails with the name `what` if the server finds a mistake. Returns `None` if the server cannot check anything.
+    pub(super) async fn ask<T: DeserializeOwned>(
+        &self,
+        request: &ApiRequest,
+        what: impl Display,
+    ) -> anyhow::Result<Option<T>> {
+        if self.is_unsupported.get() {
+            return Ok(None);
+        }
+        match self.context.client.ask_or(request, StatusCode::NOT_FOUND).await {
+            Ok(answer) if answer.status == StatusCode::NOT_FOUND => {
+                self.is_unsupported.set(true);
+                let note =
+                    "this server is too old to check files in advance, so `apply` may fail after its first write";
+                self.context.output.note(note);
+                Ok(None)
+            }
+            Ok(answer) => Ok(Some(answer.json().await?)),
+            Err(ClientError::Status {
+                status: StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE, text, ..
+            }) => Err(usage(format!("{what}: {text}"))),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Checks the longest key of a folder. A server would also refuse to read it, but without naming the file.
+    pub(super) async fn check_names(&self, folder: &Folder) -> anyhow::Result<()> {
+        self.check_key(folder.keys.keys().max_by_key(|key| key.len()).map(|key| (key, 0))).await
+    }
+
+    /// Checks the largest value that these steps write.
+    pub(super) async fn check_values(&self, steps: &[Step]) -> anyhow::Result<()> {
+        let written = steps.iter().filter_map(|step| match step {
+            Step::Put { key, value, .. } => Some((key, value.bytes.len())),
+            Step::Rights { .. } | Step::Delete { .. } => None,
+        });
+        self.check_key(written.max_by_key(|(_, bytes)| *bytes)).await
+    }
+
+    /// Checks a key and the size of its value, if there is one.
+    async fn check_key(&self, written: Option<(&Vec<u8>, usize)>) -> anyhow::Result<()> {
+        let Some((key, bytes)) = written else { return Ok(()) };
+        let path = Path::new("/v1/internal/validate/key").with("key_bytes", &key.len()).with("value_bytes", &bytes);
+        self.ask::<bool>(&ApiRequest::get(path), format!("kv/{}", visible(key))).await?;
+        Ok(())
+    }
+}
