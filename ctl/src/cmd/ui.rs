@@ -27,7 +27,8 @@ pub(crate) async fn run(context: &Context) -> anyhow::Result<Exit> {
     let ways = ways(&context.client.servers()[0], &server::host_name());
     // A host that is in no cluster yet cannot answer, and its cluster begins without access control.
     let access = context.client.get::<ModeAnswer>("/v1/acl/mode").await;
-    let is_open = access.map_or(true, |access| access.mode == Mode::Off);
+    // Watch mode refuses nothing.
+    let is_open = access.map_or(true, |access| access.mode != Mode::On);
     context.output.result(&ways, || in_words(&ways, is_open, server::sudo()))
 }
 
@@ -51,8 +52,8 @@ fn in_words(ways: &Ways, is_open: bool, sudo: &str) -> String {
     let Ways { ssh, local, https } = ways;
     let first = if is_open {
         format!(
-            "Access control is off, so everybody in the network could then change everything.\n   \
-             Switch it on first: {sudo}konsulctl acl enable --watch\n\n   "
+            "Access control is not enforced, so everybody in the network could then change everything.\n   \
+             Give your applications tokens (see `konsulctl acl --help`), and enforce it first: {sudo}konsulctl acl enable\n\n   "
         )
     } else {
         String::new()
