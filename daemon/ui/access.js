@@ -117,7 +117,7 @@ async function refused() {
     throw error;
   }
   const newest = found.sort((a, b) => b.last.localeCompare(a.last)).slice(0, 20);
-  if (newest.length === 0) return [h('h2', {}, 'Refused requests'), h('p.quiet', {}, 'This node has refused none.')];
+  if (newest.length === 0) return [h('h2', {}, 'Refused requests'), h('p.quiet', {}, 'No refusal is known.')];
   const rows = newest.map((refusal) => {
     const { accessor, from, missing, resource, name, prefix, access, times, last } = refusal;
     const kind = prefix ? `${resource}_prefix` : resource;

@@ -18,6 +18,8 @@ pub const TOKEN: &str = "X-Consul-Token";
 pub const SHORTENED: &str = "X-Consul-Results-Filtered-By-ACLs";
 /// The number of refusals that the node has dropped from its list, because there were too many.
 pub const FORGOTTEN: &str = "X-Konsul-Forgotten";
+/// The names of the servers whose refusals a list lacks; empty if all answered. Absent up to version 0.3, where a server lists only its own.
+pub const UNREACHED: &str = "X-Konsul-Unreached";
 /// The right that a client lacks, on 403.
 pub const MISSING: &str = "X-Konsul-Missing";
 /// Marks a change of services and checks that waits on its host until a server answers.

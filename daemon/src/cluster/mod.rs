@@ -18,6 +18,7 @@ mod join;
 pub mod leader_search;
 pub mod liveness;
 pub mod local;
+pub mod refusals;
 pub mod restart_permit;
 pub mod token;
 

@@ -1,8 +1,10 @@
 //! Handles requests of peers. Once the node is a member, it passes them to consensus.
 
+use crate::acl::Refusals;
 use crate::cluster::enrol::{Enroller, answer_as_newcomer};
 use crate::cluster::identity::Authority;
 use crate::cluster::liveness::{self, AgentLiveness};
+use crate::cluster::refusals::{self, Recorded};
 use crate::cluster::token::Token;
 use crate::cluster::{FoundingPromise, JoinAnswer, JoinRequest};
 use crate::issuer::{Issuer, MARK};
@@ -23,9 +25,11 @@ use tokio::sync::mpsc;
 
 /// Services for other members, apart from consensus.
 pub(super) struct Services {
-    pub(super) authority: Authority,
+    /// `None` if the certificates come from files.
+    pub(super) authority: Option<Authority>,
     pub(super) issuer: Issuer,
     pub(super) agents: AgentLiveness,
+    pub(super) refusals: Refusals,
 }
 
 impl MemberService for Services {
@@ -33,7 +37,15 @@ impl MemberService for Services {
         match request.first() {
             Some(&MARK) => self.issuer.answer(from, request).await,
             Some(&liveness::MARK) => self.agents.answer(&request),
-            Some(_) | None => self.authority.answer(from, request).await,
+            Some(&refusals::MARK) => {
+                let own = Recorded { refusals: self.refusals.listed(), forgotten: self.refusals.forgotten() };
+                refusals::answer(&request, &own, || self.refusals.clear())
+            }
+            Some(_) | None => match &self.authority {
+                Some(authority) => authority.answer(from, request).await,
+                // The sender rejects an empty answer.
+                None => Bytes::new(),
+            },
         }
     }
 }
@@ -86,10 +98,8 @@ impl Handler {
     }
 
     /// Provides the services for other members, and starts to admit new nodes.
-    pub(super) fn admit_others(&self, services: Option<Services>, enroller: Enroller) {
-        if let Some(services) = services {
-            assert!(self.services.set(services).is_ok(), "a node becomes a member once");
-        }
+    pub(super) fn admit_others(&self, services: Services, enroller: Enroller) {
+        assert!(self.services.set(services).is_ok(), "a node becomes a member once");
         assert!(self.enroller.set(enroller).is_ok(), "a node becomes a member once");
     }
 

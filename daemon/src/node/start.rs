@@ -304,10 +304,12 @@ impl Member {
         duties::begin(duties, config, &work.tasks, &work.stop);
         // The audit stops together with HTTP, so that its last rows are written while peers can still be reached.
         work.tasks.spawn(audit.clone().run(consensus.clone(), open.http.stop.clone()));
-        let services = authority.clone().map(|authority| {
-            let (issuer, agents) = (issuer.clone(), liveness.clone());
-            Services { authority, issuer, agents }
-        });
+        let services = Services {
+            authority: authority.clone(),
+            issuer: issuer.clone(),
+            agents: liveness.clone(),
+            refusals: open.access.refusals().clone(),
+        };
         open.handler.admit_others(services, Enroller::new(parts));
         if let Some(authority) = authority {
             let files = IdentityFiles::in_data_dir(&config.storage.data_dir);

@@ -49,6 +49,7 @@ mod partition;
 mod pause;
 mod point_in_time;
 mod recovery;
+mod refusals;
 mod reload;
 mod restored_locks;
 mod rights;

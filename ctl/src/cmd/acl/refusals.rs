@@ -1,13 +1,18 @@
 //! `konsulctl acl refusals`: lists the rights that clients lacked, or prints rules that would grant them.
 
-use crate::{client::ApiRequest, context::Context, exit::Exit, output};
+use crate::{
+    client::ApiRequest,
+    context::Context,
+    exit::{Exit, Stopped},
+    output,
+};
 use konsul_api::{acl::Refusal, headers};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 /// `konsulctl acl refusals`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Each node lists only what it refused itself; select another node with --server.\n\n\
+#[command(after_help = "Lists the refusals of all servers and agents. Exit code 7 if a server does not answer.\n\n\
                         Examples:\n  sudo konsulctl acl refusals\n  sudo konsulctl acl refusals --as-policy")]
 pub(crate) struct Refusals {
     /// Print a policy for each client that allows the refused requests. Review it before you use it
@@ -18,6 +23,7 @@ pub(crate) struct Refusals {
 pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Exit> {
     let answer = context.client.ask(&ApiRequest::get("/v1/acl/refusals")).await?;
     let forgotten: u64 = answer.header(headers::FORGOTTEN).and_then(|count| count.parse().ok()).unwrap_or(0);
+    let unreached = answer.header(headers::UNREACHED).map(str::to_owned);
     let refusals: Vec<Refusal> = answer.json().await?;
     if forgotten > 0 {
         let text = format!(
@@ -25,14 +31,31 @@ pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Ex
         );
         context.output.note(&text);
     }
+    let is_whole = unreached.as_deref() == Some("");
+    print(args, &refusals, if is_whole { "nothing was refused" } else { "no refusal is known" }, context)?;
+    match unreached.as_deref() {
+        Some("") => {}
+        Some(names) => {
+            let text =
+                format!("the list is incomplete: these servers did not answer, or run an older version: {names}");
+            return Err(Stopped::because(Exit::Partial, text));
+        }
+        None => {
+            context.output.note("this server runs an older version and lists only its own; run this on each server")
+        }
+    }
+    Ok(Exit::Done)
+}
+
+fn print(args: &Refusals, refusals: &[Refusal], nothing: &str, context: &Context) -> anyhow::Result<Exit> {
     if args.as_policy {
-        let policies = policies(&refusals);
+        let policies = policies(refusals);
         return context.output.result(&policies, || {
             let texts = policies.iter().map(|(client, rules)| format!("# {client}\n{rules}"));
             texts.collect::<Vec<_>>().join("\n").trim_end().to_owned()
         });
     }
-    context.output.list(&refusals, "this node refused nothing", || {
+    context.output.list(refusals, nothing, || {
         let row = |refusal: &Refusal| output::row(&[&client(refusal), &refusal.missing, &refusal.times, &refusal.last]);
         output::table(&["CLIENT", "LACKS", "TIMES", "LAST"], refusals.iter().map(row))
     })

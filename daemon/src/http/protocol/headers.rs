@@ -27,6 +27,8 @@ pub(crate) mod name {
     pub(crate) const SHORTENED: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
     /// The number of refusals that are missing from a list.
     pub(crate) const FORGOTTEN: HeaderName = HeaderName::from_static("x-konsul-forgotten");
+    /// The members whose refusals are missing from a list.
+    pub(crate) const UNREACHED: HeaderName = HeaderName::from_static("x-konsul-unreached");
     pub(crate) const LEADER: HeaderName = HeaderName::from_static("x-leader");
     pub(crate) const LEADER_URL: HeaderName = HeaderName::from_static("x-leader-url");
     /// Identifies the rows of a host.
@@ -187,6 +189,7 @@ mod tests {
             (name::MISSING, api::MISSING),
             (name::SHORTENED, api::SHORTENED),
             (name::FORGOTTEN, api::FORGOTTEN),
+            (name::UNREACHED, api::UNREACHED),
             (name::ARCHIVE, konsul_api::archive::ARCHIVE),
             (name::SEGMENT, konsul_api::archive::SEGMENT),
         ] {

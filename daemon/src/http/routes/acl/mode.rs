@@ -4,12 +4,13 @@ use super::{BODY, current};
 use crate::acl::shown_mode;
 use crate::acl::{Caller, Principal};
 use crate::cluster::audit::event;
+use crate::cluster::refusals::{Collected, Recorded, clear_others, collect};
 use crate::go_format::object::{self, Members, Object};
 use crate::http::audited::Attempt;
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::protocol::headers::name;
+use crate::http::protocol::headers::{name, text_value};
 use crate::http::protocol::upload::{self, Limit, Upload};
 use crate::http::rights;
 use crate::raft::Consistency;
@@ -97,6 +98,7 @@ pub(super) async fn set(context: &Context, api_request: &ApiRequest<'_>, body: U
     let now = answer(context).await?;
     if request.mode == Mode::Watch {
         context.cluster.access.refusals().clear();
+        clear_others(&context.cluster.consensus).await;
     }
     Ok(api_request.serialized(&now))
 }
@@ -128,8 +130,12 @@ pub(super) async fn may_set(context: &Context, request: &ApiRequest<'_>, now: Mo
 
 pub(super) async fn refusals(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     drop(current(context).await?);
-    let mut response = request.serialized(&context.cluster.access.refusals().listed());
-    response.headers_mut().insert(name::FORGOTTEN, HeaderValue::from(context.cluster.access.refusals().forgotten()));
+    let own = context.cluster.access.refusals();
+    let own = Recorded { refusals: own.listed(), forgotten: own.forgotten() };
+    let Collected { recorded, unreached } = collect(&context.cluster.consensus, own).await;
+    let mut response = request.serialized(&recorded.refusals);
+    response.headers_mut().insert(name::FORGOTTEN, HeaderValue::from(recorded.forgotten));
+    response.headers_mut().insert(name::UNREACHED, text_value(&unreached.join(", ")));
     Ok(response)
 }
 
