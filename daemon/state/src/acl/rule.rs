@@ -259,4 +259,12 @@ mod tests {
         let deep = "a {".repeat(100_000);
         assert!(Rule::parse(&deep).unwrap_err().contains("too deeply"));
     }
+
+    #[test]
+    fn a_long_policy_is_parsed_in_linear_time() {
+        // In quadratic time, this would take many minutes.
+        let text = "key \"a\" {\n  policy = \"read\" /* a\nb */ }\n".repeat(100_000);
+        assert_eq!(Rule::parse(&format!("{text}x = 1")).unwrap_err(), "line 300001: there are no rules for \"x\"");
+        assert_eq!(Rule::parse(&format!("{text}x =\n=")).unwrap_err(), "line 300002: a name is expected");
+    }
 }

@@ -24,7 +24,7 @@ pub(super) struct Member {
 
 /// Parses all members of the text. The error names the line.
 pub(super) fn parse(text: &str) -> Result<Vec<Member>, String> {
-    let mut parser = Parser { text: text.trim_start_matches('\u{feff}'), at: 0 };
+    let mut parser = Parser { text: text.trim_start_matches('\u{feff}'), at: 0, counted: 0, line: 1 };
     parser.skip()?;
     let is_json = parser.takes(b'{');
     let members = parser.members(is_json, 0)?;
@@ -35,11 +35,21 @@ pub(super) fn parse(text: &str) -> Result<Vec<Member>, String> {
 struct Parser<'t> {
     text: &'t str,
     at: usize,
+    /// The position up to which lines were counted, and its line.
+    counted: usize,
+    line: usize,
 }
 
 impl Parser<'_> {
     fn line(&self) -> usize {
-        1 + self.text.as_bytes()[..self.at].iter().filter(|byte| **byte == b'\n').count()
+        self.line + self.text.as_bytes()[self.counted..self.at].iter().filter(|byte| **byte == b'\n').count()
+    }
+
+    /// Returns the current line, and continues counting from here. Counting from the beginning for each member would take quadratic time.
+    fn count_lines(&mut self) -> usize {
+        self.line = self.line();
+        self.counted = self.at;
+        self.line
     }
 
     fn wrong(&self, what: &str) -> String {
@@ -92,7 +102,7 @@ impl Parser<'_> {
 
     /// Parses `name = value`, `"name": value`, `name { … }` or `name "label" { … }`.
     fn member(&mut self, depth: usize) -> Result<Member, String> {
-        let line = self.line();
+        let line = self.count_lines();
         if depth > DEPTH_MAX {
             return Err(self.wrong("blocks are nested too deeply"));
         }

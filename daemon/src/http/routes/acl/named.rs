@@ -5,7 +5,7 @@ use super::{answered, change, check_name, current, id_in_path, id_text, listed, 
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
-use konsul_state::{AclWrite, MANAGEMENT, Rule, StateError, View};
+use konsul_state::{AclWrite, MANAGEMENT, ROW_BYTES_MAX, Rule, StateError, View};
 use serde::Serialize;
 use uuid::Uuid;
 
@@ -84,7 +84,7 @@ async fn put<N: Named>(
     let title = N::TITLE;
     check_name(title, &wanted.name)?;
     // A role has none.
-    Rule::parse(&wanted.rules).map_err(|why| ApiError::refused(format!("Failed to parse ACL rules: {why}")))?;
+    check_rules(&wanted.rules)?;
     let write = {
         let view = current(context).await?;
         if N::id_of(&view, &wanted.name)?.is_some_and(|known| known != id) {
@@ -101,6 +101,17 @@ async fn put<N: Named>(
     Ok(request.serialized(&found.ok_or(ApiError::UnknownToken)?))
 }
 
+/// Refuses rules that cannot be stored. The state machine checks the size only after it has parsed them, and all writes wait for that.
+fn check_rules(rules: &str) -> Result<(), ApiError> {
+    let bytes = rules.len();
+    if bytes > ROW_BYTES_MAX {
+        return Err(ApiError::refused(format!(
+            "Invalid Policy: its rules have {bytes} bytes; at most {ROW_BYTES_MAX} are accepted. Create several policies instead."
+        )));
+    }
+    Rule::parse(rules).map(drop).map_err(|why| ApiError::refused(format!("Failed to parse ACL rules: {why}")))
+}
+
 /// Deletes a policy or a role. Also returns true if it does not exist, as Consul does.
 pub(super) async fn delete<N: Named>(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let (view, id) = (current(context).await?, id_in_path(request.rest)?);
@@ -109,4 +120,16 @@ pub(super) async fn delete<N: Named>(context: &Context, request: &ApiRequest<'_>
     let what = format!("{} {name} deleted", N::WORD);
     change(context, request, &N::DELETION(id), what, |_| Ok(true)).await?;
     Ok(request.json(b"true".to_vec()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_size_of_rules_is_checked_before_they_are_parsed() {
+        let refused = check_rules(&"?".repeat(ROW_BYTES_MAX + 1)).unwrap_err().to_string();
+        assert!(refused.contains("65537 bytes; at most 65536"), "{refused}");
+        assert!(check_rules(&" ".repeat(ROW_BYTES_MAX)).is_ok());
+    }
 }
