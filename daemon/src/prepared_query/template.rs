@@ -1,17 +1,19 @@
 //! Templates of queries. One template serves many names: `${…}` in its texts is replaced by parts of the name that a client
 //! queries.
 
+use crate::go_format::regexp::Compiler;
 use konsul_api::prepared_query::PreparedQuery;
-use regex::{Regex, RegexBuilder};
+use regex::Regex;
 
 /// The only type of template: it matches all names that begin with the name of the query.
 pub(crate) const PREFIX_MATCH: &str = "name_prefix_match";
 /// The maximum size of a compiled regular expression.
 const EXPRESSION_BYTES_MAX: usize = 256 << 10;
+/// The longest name for which a template is rendered. Each `${…}` may copy all of it.
+const RENDERED_NAME_BYTES_MAX: usize = 1 << 10;
 
 /// Checks that the template can be rendered.
 pub(crate) fn check(query: &PreparedQuery) -> Result<(), String> {
-    expression(&query.template.regexp)?;
     rendered(query, &query.name).map(drop)
 }
 
@@ -20,6 +22,9 @@ pub(crate) fn rendered(query: &PreparedQuery, name: &str) -> Result<PreparedQuer
     let mut query = query.clone();
     if query.template.kind.is_empty() {
         return Ok(query);
+    }
+    if name.len() > RENDERED_NAME_BYTES_MAX {
+        return Err(format!("the name has {} bytes; at most {RENDERED_NAME_BYTES_MAX} are accepted", name.len()));
     }
     let expression = expression(&query.template.regexp)?;
     let captures = expression.as_ref().and_then(|expression| expression.captures(name));
@@ -52,9 +57,7 @@ fn expression(text: &str) -> Result<Option<Regex>, String> {
     if text.is_empty() {
         return Ok(None);
     }
-    let compiled = RegexBuilder::new(text).size_limit(EXPRESSION_BYTES_MAX).build();
-    let why = |error: regex::Error| error.to_string().lines().last().unwrap_or_default().to_owned();
-    compiled.map(Some).map_err(|error| format!("Bad Regexp: {}", why(error)))
+    Compiler::new(EXPRESSION_BYTES_MAX).compile(text).map(Some).map_err(|why| format!("Bad Regexp: {why}"))
 }
 
 /// The values that `${…}` can refer to.
@@ -132,12 +135,18 @@ mod tests {
     #[test]
     fn a_template_that_cannot_be_rendered_is_refused_when_the_query_is_created() {
         for (regexp, service, expected) in [
-            ("(", "web", "Bad Regexp: error: unclosed group"),
+            ("(", "web", "Bad Regexp: unclosed group"),
             ("", "${name.full", "no } behind ${ in '${name.full'"),
             ("", "${upper(name.full)}", "${upper(name.full)} is not supported"),
         ] {
             let refused = check(&query(regexp, service)).unwrap_err();
             assert!(refused.starts_with(expected), "{refused}");
         }
+    }
+
+    #[test]
+    fn a_long_name_is_refused_before_it_is_copied() {
+        let long = PreparedQuery { name: "n".repeat(2_000), ..query("", &"${name.full}".repeat(1_000)) };
+        assert_eq!(check(&long).unwrap_err(), "the name has 2000 bytes; at most 1024 are accepted");
     }
 }

@@ -2,13 +2,16 @@
 
 use super::fields::{Field, Kind};
 use super::parser::{Expression, Match, Operator};
+use crate::go_format::regexp::Compiler;
 use crate::http::protocol::query::{parse_bool, quoted};
-use regex::{Regex, RegexBuilder};
+use regex::Regex;
 
 /// The most comparisons in an expression. Each is evaluated for every element.
 const COMPARISONS_MAX: usize = 64;
 /// The memory limit of one regular expression.
 const REGEX_BYTES_MAX: usize = 1 << 20;
+/// The memory limit of all regular expressions in a filter, which get equal shares. The time to compile them is proportional to it.
+const ALL_REGEX_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Debug)]
 pub(super) enum Test {
@@ -50,30 +53,40 @@ pub(super) enum Operand {
 }
 
 pub(super) fn compile(expression: Expression, fields: &'static [Field]) -> Result<Test, String> {
-    let mut count = 0;
-    let test = part(expression, fields, &mut count)?;
-    if count > COMPARISONS_MAX {
-        return Err(format!("the expression has {count} comparisons; at most {COMPARISONS_MAX} are accepted"));
+    let comparisons = count(&expression, |_| true);
+    if comparisons > COMPARISONS_MAX {
+        return Err(format!("the expression has {comparisons} comparisons; at most {COMPARISONS_MAX} are accepted"));
     }
-    Ok(test)
+    let share = ALL_REGEX_BYTES_MAX / count(&expression, takes_pattern).max(1);
+    part(expression, fields, &mut Compiler::new(share.min(REGEX_BYTES_MAX)))
 }
 
-fn part(expression: Expression, fields: &'static [Field], count: &mut usize) -> Result<Test, String> {
+/// Counts the comparisons with these operators.
+fn count(expression: &Expression, is_counted: fn(Operator) -> bool) -> usize {
+    match expression {
+        Expression::Not(negated) => count(negated, is_counted),
+        Expression::All(parts) | Expression::Any(parts) => parts.iter().map(|part| count(part, is_counted)).sum(),
+        Expression::Match(found) => usize::from(is_counted(found.operator)),
+    }
+}
+
+fn takes_pattern(operator: Operator) -> bool {
+    matches!(operator, Operator::Matches | Operator::NotMatches)
+}
+
+fn part(expression: Expression, fields: &'static [Field], patterns: &mut Compiler) -> Result<Test, String> {
     let mut parts = |all: Vec<Expression>| -> Result<Vec<Test>, String> {
-        all.into_iter().map(|each| part(each, fields, count)).collect()
+        all.into_iter().map(|each| part(each, fields, patterns)).collect()
     };
     Ok(match expression {
-        Expression::Not(negated) => Test::Not(Box::new(part(*negated, fields, count)?)),
+        Expression::Not(negated) => Test::Not(Box::new(part(*negated, fields, patterns)?)),
         Expression::All(all) => Test::All(parts(all)?),
         Expression::Any(any) => Test::Any(parts(any)?),
-        Expression::Match(found) => {
-            *count += 1;
-            Test::Compare(comparison(found, fields)?)
-        }
+        Expression::Match(found) => Test::Compare(comparison(found, fields, patterns)?),
     })
 }
 
-fn comparison(found: Match, fields: &'static [Field]) -> Result<Comparison, String> {
+fn comparison(found: Match, fields: &'static [Field], patterns: &mut Compiler) -> Result<Comparison, String> {
     let Match { selector, operator, value } = found;
     let whole = quoted(selector.join(".").as_bytes());
     let (steps, kind) = steps(&selector, fields)?;
@@ -85,9 +98,7 @@ fn comparison(found: Match, fields: &'static [Field]) -> Result<Comparison, Stri
         format!("Failed to coerce value {value} for selector {whole}: strconv.{why}: parsing {value}: invalid syntax")
     };
     let operand = match kind {
-        _ if matches!(operator, Operator::Matches | Operator::NotMatches) => {
-            Operand::Pattern(Box::new(pattern(&value)?))
-        }
+        _ if takes_pattern(operator) => Operand::Pattern(Box::new(pattern(&value, patterns)?)),
         Kind::Number => Operand::Number(value.parse().map_err(|_| failed("ParseInt"))?),
         Kind::Flag => Operand::Flag(parse_bool(value.as_bytes()).ok_or_else(|| failed("ParseBool"))?),
         Kind::Text | Kind::Texts | Kind::Map(_) | Kind::Record(_) | Kind::Records(_) => Operand::Text(value),
@@ -142,12 +153,8 @@ fn name(operator: Operator) -> &'static str {
     }
 }
 
-fn pattern(text: &str) -> Result<Regex, String> {
-    RegexBuilder::new(text).size_limit(REGEX_BYTES_MAX).build().map_err(|error| {
-        let why = match &error {
-            regex::Error::CompiledTooBig(_) => "it is too large".to_owned(),
-            other => other.to_string().lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned(),
-        };
-        format!("Failed to compile regular expression {}: {why}", quoted(text.as_bytes()))
-    })
+fn pattern(text: &str, patterns: &mut Compiler) -> Result<Regex, String> {
+    patterns
+        .compile(text)
+        .map_err(|why| format!("Failed to compile regular expression {}: {why}", quoted(text.as_bytes())))
 }

@@ -162,6 +162,21 @@ mod tests {
     }
 
     #[test]
+    fn comparisons_are_counted_before_any_is_compiled() {
+        let refused = Filter::new(&["Node matches `(`"; 65].join(" or "), NODE).unwrap_err();
+        assert_eq!(refused, "the expression has 65 comparisons; at most 64 are accepted");
+    }
+
+    #[test]
+    fn the_regular_expressions_of_a_filter_share_one_limit() {
+        let filter =
+            |pattern: &str, count| Filter::new(&vec![format!("Node matches `{pattern}`"); count].join(" or "), NODE);
+        filter(r"\pL{5}", 1).unwrap();
+        assert!(filter(r"\pL{5}", 64).unwrap_err().contains("too large"));
+        filter(r"^web-\w{1,63}\.\d+\..*$", 64).unwrap();
+    }
+
+    #[test]
     fn a_mangled_expression_is_refused_without_a_panic() {
         let samples =
             ["not (Service.Meta[\"a\"] == `b` and 3 in Service.Tags) or Node.Node matches \"^x\"", "a == \"\\u00e9\""];

@@ -4,6 +4,7 @@
 //! the same order, and firing an event needs a leader.
 
 use crate::acl::Guard;
+use crate::go_format::regexp::{Compiler, RegexpError};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -12,7 +13,7 @@ use crate::http::read::query::{Answer, Query, ReadResult};
 use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder};
 use crate::watch::Topic;
 use konsul_state::{Event, Index, Level, Resource, StateError, View, Watched};
-use regex::{Regex, RegexBuilder};
+use regex::Regex;
 use std::borrow::Cow;
 use std::sync::Arc;
 use uuid::Uuid;
@@ -69,15 +70,10 @@ fn check_filters(node: &str, service: &str, tag: &str) -> Result<(), ApiError> {
     }
     for (what, filter) in [("node", node), ("service", service), ("tag", tag)] {
         if let Err(error) = expression(filter) {
-            return Err(ApiError::refused(format!("Invalid {what} filter: {}", last_line(&error.to_string()))));
+            return Err(ApiError::refused(format!("Invalid {what} filter: {error}")));
         }
     }
     Ok(())
-}
-
-/// Returns the last line of an error. The lines before it mark the place of the error for a terminal.
-fn last_line(text: &str) -> &str {
-    text.lines().last().unwrap_or_default()
 }
 
 /// The size limit of a compiled expression.
@@ -133,7 +129,7 @@ impl Query for EventList {
     fn look(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
         let (mut newest, mut events) = (Index::new(1), Vec::new());
         for row in view.events()? {
-            if self.has(&row.value, view)? && guard.shows_event(row.value.name) {
+            if guard.shows_event(row.value.name) && self.has(&row.value, view)? {
                 newest = row.create_index;
                 events.push(described(&row.value, row.create_index));
             }
@@ -161,8 +157,8 @@ fn matches(filter: &str, text: &str) -> bool {
     filter.is_empty() || expression(filter).is_ok_and(|expression| expression.is_match(text))
 }
 
-fn expression(filter: &str) -> Result<Regex, regex::Error> {
-    RegexBuilder::new(filter).size_limit(EXPRESSION_BYTES_MAX).build()
+fn expression(filter: &str) -> Result<Regex, RegexpError> {
+    Compiler::new(EXPRESSION_BYTES_MAX).compile(filter)
 }
 
 #[cfg(test)]
@@ -175,6 +171,6 @@ mod tests {
         assert_eq!(refused("n.*", "web", "v1"), Ok(()));
         assert_eq!(refused("", "", ""), Ok(()));
         assert_eq!(refused("", "", "v1"), Err("Cannot provide tag filter without service filter".to_owned()));
-        assert!(refused("(", "", "").unwrap_err().starts_with("Invalid node filter: error: unclosed group"));
+        assert!(refused("(", "", "").unwrap_err().starts_with("Invalid node filter: unclosed group"));
     }
 }

@@ -1,0 +1,198 @@
+//! Compiles the regular expressions of clients: those of filters, query templates and events. Their cost is limited before the work.
+//!
+//! As in Go, `\w`, `\d`, `\s` and `\b` know only ASCII. With all of Unicode, each `\w` would take 50 KiB.
+
+use regex::{Regex, RegexBuilder};
+use regex_syntax::ast::{self, AssertionKind, Ast, ClassPerl, ClassPerlKind, ClassSetItem, Flag, Flags, Span};
+use std::convert::Infallible;
+
+/// The longest expression. No row of the state holds a longer one.
+const TEXT_BYTES_MAX: usize = konsul_state::ROW_BYTES_MAX;
+/// The most large classes, such as `\pL`. The size limit of the library applies only after it has built all classes.
+const LARGE_CLASSES_MAX: usize = 512;
+/// With `(?i)`, a large class counts this many times, because the library visits each of its characters.
+const FOLDING_COST: usize = 32;
+
+/// The reason why an expression is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum RegexpError {
+    #[error("it is too large")]
+    TooLarge,
+    #[error("{0}")]
+    Invalid(String),
+}
+
+impl RegexpError {
+    /// Takes the last line of the library's error. The lines before it mark the place of the error for a terminal.
+    fn invalid(error: &impl ToString) -> RegexpError {
+        let text = error.to_string();
+        RegexpError::Invalid(text.lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned())
+    }
+}
+
+/// Compiles the expressions of one request, which share the limit of large classes.
+#[derive(Debug)]
+pub(crate) struct Compiler {
+    bytes_max: usize,
+    classes_left: usize,
+}
+
+impl Compiler {
+    /// `bytes_max` limits the compiled size of each expression.
+    pub(crate) fn new(bytes_max: usize) -> Compiler {
+        Compiler { bytes_max, classes_left: LARGE_CLASSES_MAX }
+    }
+
+    pub(crate) fn compile(&mut self, text: &str) -> Result<Regex, RegexpError> {
+        if text.len() > TEXT_BYTES_MAX {
+            return Err(RegexpError::TooLarge);
+        }
+        let tree = ast::parse::Parser::new().parse(text).map_err(|error| RegexpError::invalid(&error))?;
+        let Ok(survey) = ast::visit(&tree, Survey::default());
+        self.classes_left = self.classes_left.checked_sub(survey.cost()).ok_or(RegexpError::TooLarge)?;
+        let mut builder = RegexBuilder::new(&survey.rewritten(text));
+        // The second limit is that of the cache for searches.
+        builder.size_limit(self.bytes_max).dfa_size_limit(2 * self.bytes_max);
+        builder.build().map_err(|error| match error {
+            regex::Error::CompiledTooBig(_) => RegexpError::TooLarge,
+            other => RegexpError::invalid(&other),
+        })
+    }
+}
+
+/// The parts of an expression that are expensive, or that have another meaning in Go.
+#[derive(Debug, Default)]
+struct Survey {
+    /// The number of classes that may have most characters of Unicode.
+    large_classes: usize,
+    ignores_case: bool,
+    /// The escapes that are replaced, in the order of the text.
+    replacements: Vec<(Span, &'static str)>,
+}
+
+impl Survey {
+    fn cost(&self) -> usize {
+        self.large_classes * if self.ignores_case { FOLDING_COST } else { 1 }
+    }
+
+    fn rewritten(&self, text: &str) -> String {
+        let mut out = String::new();
+        let mut copied = 0;
+        for (span, replacement) in &self.replacements {
+            out.extend([&text[copied..span.start.offset], replacement]);
+            copied = span.end.offset;
+        }
+        out + &text[copied..]
+    }
+
+    fn note_flags(&mut self, flags: &Flags) {
+        self.ignores_case |= flags.flag_state(Flag::CaseInsensitive) == Some(true);
+    }
+
+    /// The replacements are also valid inside of brackets.
+    fn note_escape(&mut self, class: &ClassPerl) {
+        let replacement = match (&class.kind, class.negated) {
+            (ClassPerlKind::Digit, false) => "[0-9]",
+            (ClassPerlKind::Digit, true) => "[^0-9]",
+            (ClassPerlKind::Space, false) => r"[\t\n\f\r\x20]",
+            (ClassPerlKind::Space, true) => r"[^\t\n\f\r\x20]",
+            (ClassPerlKind::Word, false) => "[0-9A-Za-z_]",
+            (ClassPerlKind::Word, true) => "[^0-9A-Za-z_]",
+        };
+        self.replacements.push((class.span, replacement));
+    }
+}
+
+impl ast::Visitor for Survey {
+    type Output = Survey;
+    type Err = Infallible;
+
+    fn finish(self) -> Result<Survey, Infallible> {
+        Ok(self)
+    }
+
+    fn visit_pre(&mut self, part: &Ast) -> Result<(), Infallible> {
+        match part {
+            Ast::Flags(set) => self.note_flags(&set.flags),
+            Ast::Group(group) => group.flags().into_iter().for_each(|flags| self.note_flags(flags)),
+            Ast::ClassUnicode(_) => self.large_classes += 1,
+            Ast::ClassPerl(class) => self.note_escape(class),
+            Ast::Assertion(assertion) if assertion.kind == AssertionKind::WordBoundary => {
+                self.replacements.push((assertion.span, r"(?-u:\b)"));
+            }
+            Ast::Assertion(assertion) if assertion.kind == AssertionKind::NotWordBoundary => {
+                self.replacements.push((assertion.span, r"(?-u:\B)"));
+            }
+            _cheap => {}
+        }
+        Ok(())
+    }
+
+    fn visit_class_set_item_pre(&mut self, item: &ClassSetItem) -> Result<(), Infallible> {
+        let is_large = match item {
+            ClassSetItem::Perl(class) => {
+                self.note_escape(class);
+                class.negated
+            }
+            ClassSetItem::Ascii(class) => class.negated,
+            ClassSetItem::Range(range) => !range.end.c.is_ascii(),
+            ClassSetItem::Unicode(_) | ClassSetItem::Bracketed(_) => true,
+            ClassSetItem::Empty(_) | ClassSetItem::Literal(_) | ClassSetItem::Union(_) => false,
+        };
+        self.large_classes += usize::from(is_large);
+        Ok(())
+    }
+
+    fn visit_class_set_binary_op_pre(&mut self, _: &ast::ClassSetBinaryOp) -> Result<(), Infallible> {
+        self.large_classes += 1;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn compiled(text: &str) -> Result<Regex, RegexpError> {
+        Compiler::new(256 << 10).compile(text)
+    }
+
+    #[test]
+    fn escapes_have_the_meaning_that_they_have_in_go() {
+        for (text, matching, other) in [
+            (r"^[\w-]{1,63}$", "web-1_a", "wéb"),
+            (r"^(\w+)-(\w+)-(\w+)-(\w+)-(\w+)-(\w+)$", "a-b-c-d-e-f", "a-b"),
+            (r"^é\d\D$", "é1x", "é٣x"),
+            (r"(?x)^ \s \S $", " \u{a0}", "\u{a0}a"),
+            (r"^[^\W\d]+\W$", "abé", "a1é"),
+            (r"(?i)\bWEB\B", "éweb1", "éwebé"),
+            (r"^\\w\pL$", r"\wé", "aé"),
+        ] {
+            let expression = compiled(text).unwrap();
+            assert!(expression.is_match(matching) && !expression.is_match(other), "{text}");
+        }
+        assert_eq!(compiled("(").unwrap_err().to_string(), "unclosed group");
+    }
+
+    #[test]
+    fn expensive_expressions_are_refused_although_their_result_is_small() {
+        for text in [
+            format!("(?i){}", r"\p{Any}".repeat(17)),
+            format!("(?i:{})", r"[\x00-\x{10FFFF}]".repeat(17)),
+            format!("(?i){}", r"[a\W]".repeat(17)),
+            format!("(?i){}[^b]{}", "[a".repeat(17), "]".repeat(17)),
+            format!("[{}]", r"\pL".repeat(LARGE_CLASSES_MAX + 1)),
+            format!("[{}]", "a".repeat(TEXT_BYTES_MAX)),
+        ] {
+            assert_eq!(compiled(&text).unwrap_err(), RegexpError::TooLarge, "{text:.40}");
+        }
+        compiled(&format!("(?i){}", r"[^-]+[\w.]\W".repeat(20))).unwrap();
+    }
+
+    #[test]
+    fn the_expressions_of_one_request_share_the_limit() {
+        let mut compiler = Compiler::new(256 << 10);
+        let accepted = (0..64).take_while(|_| compiler.compile("(?i)[а-я]").is_ok()).count();
+        assert_eq!(accepted, LARGE_CLASSES_MAX / FOLDING_COST);
+    }
+}
