@@ -24,6 +24,8 @@ const TOGETHER_MAX: usize = 1_000;
 const TOGETHER_BYTES_MAX: u64 = 16 * MIB;
 /// The part (1/n) of the permitted size that is written between two removals of old segments.
 const NEW_SHARE: u64 = 16;
+/// The time between two segments counts for at most this part (1/n) of `--keep-days`. A longer one may be a jump of a clock.
+const STEP_SHARE: u64 = 4;
 /// Variable with the bounds of the log in the configuration of the services.
 const BOUNDS: &str = "KONSUL_ARCHIVE_KEEP";
 
@@ -75,7 +77,6 @@ impl Bounds {
     /// Returns the segments to remove: always from the beginning of a log, so that it gets no gap. The newest one is always kept, because
     /// the next one continues it.
     fn beyond<'s>(&self, segments: &'s [Segment], now_ms: u64) -> Vec<&'s Segment> {
-        let oldest_ms = self.keep_days.map_or(0, |days| now_ms.saturating_sub(days.saturating_mul(DAY_MS)));
         let bytes_max = self.keep_mib.map_or(u64::MAX, |mib| mib.saturating_mul(MIB));
         let bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
         let mut excess_bytes = bytes.saturating_sub(bytes_max);
@@ -83,11 +84,12 @@ impl Bounds {
         // The log of a cluster that no longer exists is removed first.
         logs.sort_by_key(|log| log.iter().map(|segment| segment.until_ms).max());
         let newest = logs.last().and_then(|log| log.last());
+        let times_ms: Vec<u64> = logs.iter().copied().flatten().map(|segment| segment.until_ms).collect();
+        let mut expired = self.expired(&times_ms, now_ms).into_iter();
         let mut found = Vec::new();
         for log in logs {
-            // The clock of this host may be wrong, so its time alone never removes most of a log.
-            let aged =
-                log.iter().take(log.len().div_ceil(2)).take_while(|segment| segment.until_ms < oldest_ms).count();
+            let of_log: Vec<bool> = expired.by_ref().take(log.len()).collect();
+            let aged = of_log.iter().take_while(|is_expired| **is_expired).count();
             for (number, segment) in log.iter().enumerate() {
                 if (number >= aged && excess_bytes == 0) || newest == Some(segment) {
                     break;
@@ -97,6 +99,24 @@ impl Bounds {
             }
         }
         found
+    }
+
+    /// Returns for each segment whether it is too old. `times_ms` has their times in the order in which they were written.
+    ///
+    /// Any of these times may be wrong, and so may `now_ms`. So the steps from each segment to the next must also add up to that age. Each
+    /// step is limited in both directions: one jump of a clock adds little, and the jump back takes that away again.
+    fn expired(&self, times_ms: &[u64], now_ms: u64) -> Vec<bool> {
+        let mut expired = vec![false; times_ms.len()];
+        let Some(keep_ms) = self.keep_days.map(|days| days.saturating_mul(DAY_MS)) else { return expired };
+        let step_ms_max = i128::from(keep_ms / STEP_SHARE);
+        let mut age_ms = 0;
+        let mut next_ms = now_ms;
+        for (is_expired, time_ms) in expired.iter_mut().zip(times_ms).rev() {
+            age_ms += (i128::from(next_ms) - i128::from(*time_ms)).clamp(-step_ms_max, step_ms_max);
+            next_ms = *time_ms;
+            *is_expired = age_ms >= i128::from(keep_ms) && now_ms.saturating_sub(*time_ms) > keep_ms;
+        }
+        expired
     }
 }
 
@@ -257,19 +277,37 @@ mod tests {
         assert_eq!([None, Some(0), Some(4)].map(new_bytes_max), [u64::MAX, 0, MIB / 4]);
     }
 
+    /// Returns how many segments with these times, in days, are older than 30 days.
+    fn aged(days: impl IntoIterator<Item = u64>, today: u64) -> usize {
+        let times_ms: Vec<u64> = days.into_iter().map(|day| day * DAY_MS).collect();
+        let mut segments = segments(times_ms.len().try_into().expect("a number"), None);
+        segments.iter_mut().zip(times_ms).for_each(|(segment, time_ms)| segment.until_ms = time_ms);
+        Bounds { keep_days: Some(30), keep_mib: None }.beyond(&segments, today * DAY_MS).len()
+    }
+
     #[test]
-    fn a_wrong_clock_neither_removes_most_of_the_log_nor_makes_a_gap() {
-        let mut segments = segments(100, None);
-        let now_ms = segments[99].until_ms;
-        let bounds = Bounds { keep_days: Some(30), keep_mib: None };
-        assert_eq!(bounds.beyond(&segments, now_ms + 40 * DAY_MS).len(), 50);
-        segments[70].until_ms -= 365 * DAY_MS;
-        assert_eq!(bounds.beyond(&segments, now_ms), Vec::<&Segment>::new());
-        // The end of the log of another cluster does not protect its beginning.
-        let mut other = segments[0].clone();
-        (other.cluster_id, other.until_ms) = ("7e2c9f0e".to_owned(), 0);
-        segments.insert(0, other.clone());
-        assert_eq!(bounds.beyond(&segments, now_ms), [&other]);
+    fn a_wrong_clock_neither_removes_young_log_nor_makes_a_gap() {
+        assert_eq!(aged([500, 500, 500], 540), 0, "the clock of this host is ahead");
+        assert_eq!(aged([500, 500, 540], 540), 0, "so is that of the leader");
+        assert_eq!(aged([500, 540].repeat(10), 540), 0, "it jumps back and forth");
+        assert_eq!(aged([500, 135, 500], 500), 0, "it was behind");
+        assert_eq!(aged([135, 135, 500], 500), 0, "it was behind at first");
+        assert_eq!(aged(470..=500, 900), 8, "a jump costs at most a quarter");
+    }
+
+    #[test]
+    fn old_log_is_removed_also_after_a_clock_was_wrong() {
+        assert_eq!(aged(400..=500, 500), 70);
+        assert_eq!(aged((400..=500).step_by(5), 500), 14);
+        assert_eq!(aged((400..=500).map(|day| if day == 490 { 900 } else { day }), 500), 69);
+    }
+
+    #[test]
+    fn the_log_of_an_earlier_cluster_ages_with_that_of_the_next_one() {
+        let mut segments = segments(40, None);
+        segments.iter_mut().zip(0..).for_each(|(segment, day)| segment.until_ms = day * DAY_MS);
+        segments[..5].iter_mut().for_each(|segment| segment.cluster_id = "7e2c9f0e".to_owned());
+        assert_eq!(Bounds { keep_days: Some(30), keep_mib: None }.beyond(&segments, 39 * DAY_MS).len(), 9);
     }
 
     #[tokio::test]
