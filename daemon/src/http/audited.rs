@@ -95,8 +95,14 @@ pub(crate) async fn deleting<T, E: Display>(
     proposed: impl Future<Output = Result<T, E>>,
     is_done: impl FnOnce(&T) -> bool,
 ) -> Result<T, E> {
+    if prefixes.is_empty() {
+        return proposed.await;
+    }
+    // Writes of keys are answered before the state is committed.
+    let watches = context.cluster.consensus.watches();
+    watches.applied_what_was_answered().await;
     // Counted before, because a follower applies the deletion only after its client has the answer.
-    let found = if prefixes.is_empty() { 0 } else { keys_under(context, prefixes).unwrap_or(0) };
+    let found = keys_under(context, prefixes).unwrap_or(0);
     if found == 0 {
         return proposed.await;
     }
@@ -105,6 +111,7 @@ pub(crate) async fn deleting<T, E: Display>(
     let before = keys();
     let mut attempt = Attempt::begin(context, request, event::KV_DELETE, describe(prefixes, None));
     let proposed = proposed.await;
+    watches.applied_what_was_answered().await;
     let difference = before.saturating_sub(keys());
     let gone = if proposed.as_ref().is_ok_and(is_done) { found.max(difference) } else { difference };
     attempt.was(describe(prefixes, Some(gone)));

@@ -12,6 +12,7 @@ mod agent_reads;
 mod agent_traffic;
 mod agent_upgrade;
 mod agents;
+mod answered_writes;
 mod attacks;
 mod authority;
 mod autopilot;

@@ -62,6 +62,8 @@ async fn segment(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     if request.query.uint("epoch")?.is_some_and(|epoch| epoch != u64::from(identity.epoch)) {
         return Err(ApiError::absent("the cluster was recovered after this entry; save an archive"));
     }
+    // Writes of keys are answered before the state is committed, and the segment ends where the state does.
+    consensus.watches().applied_what_was_answered().await;
     let something = consensus.watches().applied_at_least(Index::new(after + 1));
     let waited = tokio::select! {
         waited = timeout(every, something) => waited.is_ok(),
