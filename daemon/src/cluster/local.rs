@@ -21,19 +21,24 @@ const ANYWHERE: [IpAddr; 2] =
 /// The flag of a temporary address, which the kernel replaces every day (RFC 8981).
 const IFA_F_TEMPORARY: u8 = 0x01;
 
+/// The beginnings of the names that engines for containers and virtual machines give to their bridges.
+const BRIDGES: [&str; 7] = ["docker", "podman", "cni", "virbr", "lxcbr", "lxdbr", "incusbr"];
+
 /// An address of this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Own {
     ip: IpAddr,
     /// Whether the kernel will replace the address within a day.
     temporary: bool,
+    /// Whether it belongs to a bridge for the containers of this host. Other hosts often have the same address.
+    bridged: bool,
 }
 
 impl Own {
     /// Returns whether other hosts can connect to it. They could use an IPv6 link-local address only with the name of an interface.
     fn is_reachable(&self) -> bool {
         let link_local = matches!(self.ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
-        !self.ip.is_loopback() && !link_local
+        !self.ip.is_loopback() && !link_local && !self.bridged
     }
 }
 
@@ -52,9 +57,16 @@ fn this_host() -> Host<fn(SocketAddr) -> Option<IpAddr>> {
         let address = interface.address?;
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
         let ip = v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))?;
-        Some(Own { ip, temporary: temporary.contains(&ip) })
+        Some(Own { ip, temporary: temporary.contains(&ip), bridged: is_bridge(&interface.interface_name) })
     };
     Host { addresses: up.filter_map(own).collect(), source_of }
+}
+
+/// Returns whether this is the name of a bridge for containers. Other bridges, such as `br0`, often have the only address of a host.
+fn is_bridge(name: &str) -> bool {
+    // Docker names further networks by their id.
+    let is_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    BRIDGES.iter().any(|start| name.starts_with(start)) || name.strip_prefix("br-").is_some_and(is_id)
 }
 
 /// Returns the temporary addresses in the kernel's list. Its fields are address, interface, length of the prefix, scope, flags and name.
@@ -87,10 +99,10 @@ pub(super) fn common(addresses: impl Iterator<Item = SocketAddr>, listen: Socket
     same_kind.or_else(|| addresses.first()).copied()
 }
 
-/// Returns the address to listen on. `0.0.0.0` means every address of this host. If it has no IPv4 address, that becomes
-/// `[::]`.
-pub fn listener(configured: SocketAddr) -> SocketAddr {
-    this_host().listener(configured)
+/// Returns the address to listen on. `0.0.0.0` means every address of this host. That becomes `[::]` if other hosts can reach it only by
+/// IPv6, or if the node has `published` an IPv6 address, which the host may get later.
+pub fn listener(configured: SocketAddr, published: &str) -> SocketAddr {
+    this_host().listener(configured, published)
 }
 
 /// Returns the address that other nodes connect to: the configured one, the listener's, or the source address for connections to `toward`.
@@ -105,7 +117,12 @@ pub fn advertised(
     }
 }
 
-/// Returns the published address after a restart, with the port of `listen`. Its IP address is the earlier one while this host still has it,
+/// Returns the first of the known addresses that this host has, with the port of `listen`.
+pub fn kept(known: &[SocketAddr], listen: SocketAddr) -> Option<SocketAddr> {
+    this_host().kept(known, listen)
+}
+
+/// Returns the current address of an agent, with the port of `listen`. Its IP address is the earlier one while this host still has it,
 /// and otherwise the source address for connections to a member or to any host. If there is none, the earlier one is kept, and nodes that
 /// cannot reach it report that.
 pub fn advertised_again(before: &str, listen: SocketAddr, members: &[String]) -> String {
@@ -113,10 +130,13 @@ pub fn advertised_again(before: &str, listen: SocketAddr, members: &[String]) ->
 }
 
 impl<R: Fn(SocketAddr) -> Option<IpAddr>> Host<R> {
-    fn listener(&self, configured: SocketAddr) -> SocketAddr {
+    fn listener(&self, configured: SocketAddr, published: &str) -> SocketAddr {
         let has = |v4: bool| self.addresses.iter().any(|own| own.is_reachable() && own.ip.is_ipv4() == v4);
         let everywhere = configured.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED);
-        if everywhere && has(false) && !has(true) {
+        // The kernel may run without IPv6.
+        let is_published = published.parse().is_ok_and(|at: SocketAddr| at.is_ipv6())
+            && self.addresses.iter().any(|own| own.ip.is_ipv6());
+        if everywhere && (is_published || (has(false) && !has(true))) {
             return SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), configured.port());
         }
         configured
@@ -132,6 +152,11 @@ impl<R: Fn(SocketAddr) -> Option<IpAddr>> Host<R> {
         let source = sources.map(|ip| self.lasting(ip)).find(|ip| takes(listen, *ip));
         // Without a route to any host, the address must be the only one that this host has.
         source.map_or_else(|| self.only(listen), Ok).map(|ip| SocketAddr::new(ip, port))
+    }
+
+    fn kept(&self, known: &[SocketAddr], listen: SocketAddr) -> Option<SocketAddr> {
+        let has = |ip: &IpAddr| takes(listen, *ip) && self.addresses.iter().any(|own| own.ip == *ip && !own.bridged);
+        known.iter().map(SocketAddr::ip).find(has).map(|ip| SocketAddr::new(ip, listen.port()))
     }
 
     fn advertised_again(&self, before: &str, listen: SocketAddr, members: &[String]) -> String {
@@ -172,7 +197,9 @@ impl<R: Fn(SocketAddr) -> Option<IpAddr>> Host<R> {
         let text = |ips: &[IpAddr]| ips.iter().map(IpAddr::to_string).collect::<Vec<String>>().join(", ");
         match (choice.as_slice(), reachable.as_slice()) {
             ([only], _) => Ok(*only),
-            ([], []) => Err(NoAddress { found: "this host has only loopback addresses".to_owned() }),
+            ([], []) => {
+                Err(NoAddress { found: "this host has only loopback addresses or bridges for containers".to_owned() })
+            }
             ([], others) => {
                 let others = text(others);
                 Err(NoAddress {
@@ -201,11 +228,14 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// Returns a host with these addresses; `~` marks a temporary one. If it has a route to other hosts, its source address is the
+    /// Returns a host with these addresses; `~` marks a temporary one, and `#` that of a bridge. If it has a route to other hosts, its source address is the
     /// first one of the same kind.
     fn host(addresses: &[&str], way_out: bool) -> Host<impl Fn(SocketAddr) -> Option<IpAddr>> {
-        let own =
-            |text: &&str| Own { ip: text.trim_start_matches('~').parse().unwrap(), temporary: text.starts_with('~') };
+        let own = |text: &&str| Own {
+            ip: text.trim_start_matches(['~', '#']).parse().unwrap(),
+            temporary: text.starts_with('~'),
+            bridged: text.starts_with('#'),
+        };
         let addresses: Vec<Own> = addresses.iter().map(own).collect();
         let reachable: Vec<IpAddr> = addresses.iter().filter(|own| own.is_reachable()).map(|own| own.ip).collect();
         let source_of =
@@ -242,6 +272,9 @@ mod tests {
                 v4,
                 Err("has 2001:db8:1::1, but listens for other nodes only on 0.0.0.0:8300"),
             ),
+            (&["127.0.0.1", "#172.17.0.1"], false, v4, Err("bridges for containers")),
+            (&["#172.17.0.1", "10.0.0.1"], false, v4, Ok("10.0.0.1:8300")),
+            (&["#172.17.0.1", "2001:db8:1::1"], false, v6, Ok("[2001:db8:1::1]:8300")),
             (&["10.0.0.1", "10.1.0.1"], false, v4, Err("has 10.0.0.1, 10.1.0.1;")),
         ];
         for (addresses, way_out, listen, expected) in table {
@@ -259,12 +292,36 @@ mod tests {
         let table = [
             (&["127.0.0.1", "::1", "2001:db8:1::1"][..], "0.0.0.0:8300", "[::]:8300"),
             (&["127.0.0.1", "10.0.0.1", "2001:db8:1::1"], "0.0.0.0:8300", "0.0.0.0:8300"),
+            (&["127.0.0.1", "#172.17.0.1", "2001:db8:1::1"], "0.0.0.0:8300", "[::]:8300"),
             (&["127.0.0.1", "::1", "fe80::1"], "0.0.0.0:8300", "0.0.0.0:8300"),
             (&["127.0.0.1", "2001:db8:1::1"], "127.0.0.1:8300", "127.0.0.1:8300"),
         ];
         for (addresses, configured, expected) in table {
-            assert_eq!(host(addresses, true).listener(at(configured)), at(expected), "{addresses:?}");
+            assert_eq!(host(addresses, true).listener(at(configured), ""), at(expected), "{addresses:?}");
         }
+    }
+
+    #[test]
+    fn a_member_with_an_ipv6_address_listens_for_it_before_the_host_has_it() {
+        let listener = |addresses, published| host(addresses, false).listener(at("0.0.0.0:8300"), published);
+        assert_eq!(listener(&["::1", "10.1.0.1"], "[2001:db8:1::1]:8300"), at("[::]:8300"));
+        assert_eq!(listener(&["::1", "10.1.0.1"], "10.0.0.1:8300"), at("0.0.0.0:8300"));
+        assert_eq!(listener(&["10.1.0.1"], "[2001:db8:1::1]:8300"), at("0.0.0.0:8300"), "IPv6 is off");
+    }
+
+    #[test]
+    fn a_member_keeps_the_first_known_address_that_its_host_has() {
+        let known = ["172.17.0.1:8300", "10.0.0.1:18300", "10.1.0.1:8300"].map(at);
+        let kept = |addresses| host(addresses, true).kept(&known, at("0.0.0.0:8300"));
+        assert_eq!(kept(&["#172.17.0.1", "10.1.0.1", "10.0.0.1"]), Some(at("10.0.0.1:8300")));
+        assert_eq!(kept(&["#172.17.0.1", "10.1.0.1"]), Some(at("10.1.0.1:8300")));
+        assert_eq!(kept(&["#172.17.0.1", "10.2.0.1"]), None);
+    }
+
+    #[test]
+    fn bridges_for_containers_are_known_by_name() {
+        assert!(["docker0", "br-0123456789ab", "podman1", "virbr0"].into_iter().all(is_bridge));
+        assert!(!["eth0", "br0", "br-lan", "vmbr0"].into_iter().any(is_bridge));
     }
 
     #[test]

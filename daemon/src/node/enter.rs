@@ -8,7 +8,6 @@ use crate::cluster::entry::{self, Entry, JoinParameters, Newcomer};
 use crate::cluster::entry_requests::{EnterError, Entered, EntryHandle, EntryKind, EntryRequest, EntryRequests};
 use crate::cluster::existing_cluster::neighbour;
 use crate::cluster::identity::IdentityFiles;
-use crate::cluster::local;
 use crate::cluster::token::{Purpose, Token};
 use crate::durable;
 use crate::storage::Identity;
@@ -78,27 +77,6 @@ impl Node {
                 }
             }
         }
-    }
-
-    /// Updates the address of this node after a restart, because the host may have received another one.
-    pub(super) fn look_at_address(&self) -> Result<(), NodeError> {
-        let file = build::address_file(&self.config);
-        let listen = self.config.peer.listen.filter(|_| self.config.peer.advertise.is_none());
-        let (Some(listen), Some(before)) = (listen, build::found_out(&self.config)) else { return Ok(()) };
-        let members = match self.storage.state.store().member_addresses() {
-            Ok(members) => members,
-            Err(error) => {
-                tracing::warn!(%error, "cannot read the addresses of the other members");
-                return Ok(());
-            }
-        };
-        let now = local::advertised_again(&before, listen, &members);
-        if now != before {
-            tracing::info!(%before, %now, "the address of this host has changed");
-            let written = durable::write(&file, now.as_bytes());
-            written.map_err(|error| NodeError::Identity { source: std::io::Error::other(error) })?;
-        }
-        Ok(())
     }
 
     async fn way_in(

@@ -88,7 +88,7 @@ fn unserved(passed: Vec<std::net::TcpListener>) -> Result<Option<TcpListener>, N
     TcpListener::from_std(first).map(Some).map_err(|source| NodeError::Adopt { name: RPC, source })
 }
 
-/// Returns the listeners for other nodes. The node publishes the address of the first one. On a host without an IPv4 address,
+/// Returns the listeners for other nodes. The node publishes the address of the first one. On a host that is reached by IPv6,
 /// `wanted` is `[::]` if `0.0.0.0` is configured. The service manager binds its socket without checking the host, so `[::]` is
 /// opened in addition.
 fn peer_listeners(

@@ -11,6 +11,7 @@ mod enter;
 mod handler;
 mod host_address;
 mod listen;
+mod member_address;
 pub mod offline;
 mod opening;
 mod recovered;
@@ -247,7 +248,7 @@ impl Node {
         }
         let config = of_member(config, &storage)?;
         let mut config = if rejoin::token(&wanted.data_dir)?.is_some() { config.of_entered() } else { config };
-        config.peer.listen = config.peer.listen.map(local::listener);
+        config.peer.listen = config.peer.listen.map(|listen| local::listener(listen, &build::info(&config).rpc));
         let space = Space::open(space_config, metrics.storage.clone());
         let space = Arc::new(space.map_err(|source| NodeError::Space { source })?);
         let transport = build::transport(&config, storage.identity.is_some())?;
@@ -435,6 +436,7 @@ fn wanted_storage(config: &Config, passed: &mut Passed) -> Result<StorageConfig,
 
 /// Opens the storage. If it is damaged beyond repair and other nodes have the data, it is moved aside.
 fn open_storage(config: &Config, wanted: &StorageConfig, metrics: &Metrics) -> Result<Storage, NodeError> {
+    storage::distrust_after_memory_fault(&wanted.state_dir);
     let open = || Storage::open(wanted, Watches::new(), &metrics.storage);
     let failed = |source| NodeError::Storage { data_dir: wanted.data_dir.clone(), source };
     let storage = match open() {

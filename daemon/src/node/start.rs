@@ -192,7 +192,7 @@ impl Node {
         Ok(match self.config.peer.listen {
             Some(bound) => PeerPort::Open(bound),
             None => PeerPort::Closed {
-                listen: local::listener(self.config.peer.address),
+                listen: local::listener(self.config.peer.address, &build::info(&self.config).rpc),
                 passed: unserved,
                 serve: Box::new(serve),
             },
@@ -219,7 +219,6 @@ impl Node {
         stop: &CancellationToken,
     ) -> Result<(Identity, Option<EntryRequest>), NodeError> {
         if let Some(identity) = self.storage.identity.clone() {
-            self.look_at_address()?;
             return Ok((identity, None));
         }
         if self.config.cluster.is_entered() {

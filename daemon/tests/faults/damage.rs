@@ -5,8 +5,10 @@ mod restored_disk;
 use crate::support::node::tail;
 use crate::support::wait::so;
 use crate::support::workload::read_all;
-use crate::support::{Cluster, Node, Writers, check_writes, wait_until};
+use crate::support::{Cluster, Node, Options, Writers, check_writes, wait_until};
 use std::fs;
+use std::os::unix::fs::FileExt;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 
 /// Writes a key, and returns when it is committed.
@@ -79,6 +81,57 @@ fn a_flipped_byte_in_the_newest_snapshot_is_detected_and_the_previous_used() {
     assert_eq!(files(&node.data_dir.join("snap"), "damaged").len(), 1);
     assert!(!newest.exists(), "the damaged snapshot is still in its place");
     cluster.assert_digests_equal();
+}
+
+#[test]
+fn a_leader_replaces_its_damaged_snapshot_when_a_member_refuses_it() {
+    let cluster = Cluster::with(Options { nodes: 3, raft: "keep_entries = 0", ..Options::default() });
+    let away = &cluster.nodes[cluster.followers()[0]];
+    away.terminate();
+    let leader = &cluster.nodes[cluster.leader()];
+    (0..15).for_each(|_| put(leader, "large", &vec![7; 400_000]));
+    put(leader, "missed", b"value");
+    // Both may lead when the member returns.
+    for node in cluster.running() {
+        assert_eq!(node.get("/v1/kv/missed").unwrap().status, 200);
+        build_snapshot(node);
+    }
+    for node in cluster.running() {
+        wait_until("the log is purged", || {
+            let log_bytes = node.metric("konsul_raft_log_size_bytes", "")?;
+            so(log_bytes < 4e6, format!("the log has {log_bytes} bytes"))
+        });
+        let path = files(&node.data_dir.join("snap"), "snap").pop().unwrap();
+        let content = fs::read(&path).unwrap();
+        let middle = content.len() / 2;
+        let file = fs::File::options().write(true).open(&path).unwrap();
+        file.write_all_at(&[content[middle] ^ 1], u64::try_from(middle).unwrap()).unwrap();
+    }
+    away.start();
+    cluster.wait_healthy();
+    assert_eq!(read_all(away, "missed")["missed"], b"value");
+    // One request may build a snapshot twice. On a slow disk, the second one replaces the damaged file before it is sent.
+    if away.log_text().contains("the snapshot is damaged") {
+        let damaged = |node: &Node| node.metric("konsul_raft_snapshot_damaged_total", "").unwrap();
+        assert!(cluster.nodes.iter().any(|node| damaged(node) > 0.0));
+    }
+}
+
+#[test]
+fn a_state_that_ends_the_process_by_a_signal_is_rebuilt_at_the_next_start() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    put(node, "kept", b"value");
+    assert_eq!(read_all(node, "kept")["kept"], b"value");
+    // The two first pages remain, so that the file can still be opened.
+    let file = fs::File::options().write(true).open(node.state_dir.join("gen-1/data.mdb")).unwrap();
+    file.set_len(u64::try_from(2 * rustix::param::page_size()).unwrap()).unwrap();
+    drop(node.get("/v1/kv/kept"));
+    assert_eq!(node.ended().signal(), Some(rustix::process::Signal::BUS.as_raw()));
+    node.wait_log(&["it is rebuilt at the next start"]);
+    node.start();
+    cluster.wait_healthy();
+    assert_eq!(read_all(node, "kept")["kept"], b"value");
 }
 
 #[test]

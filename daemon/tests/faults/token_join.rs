@@ -8,7 +8,7 @@ use crate::support::members::wait_members;
 use crate::support::net;
 use crate::support::wait::so;
 use crate::support::workload::longest_gap;
-use crate::support::{Cluster, Node, Options, Outcome, Writers, check_writes, skip, wait_until};
+use crate::support::{Cluster, Node, Options, Outcome, Writers, check_writes, own_address, skip, wait_until};
 use konsul_api::cluster::{ClusterStatus, Member};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::process::Command;
@@ -213,6 +213,60 @@ fn a_host_with_another_address_after_its_restart_announces_it() {
     let moved = format!("cluster transfer-leadership --to {name}");
     konsulctl::done(&cluster.nodes[at], &moved);
     wait_members(&cluster.nodes.iter().collect::<Vec<_>>(), 3, 0);
+}
+
+#[test]
+fn servers_that_start_before_their_addresses_return_under_them_and_follow_a_later_change() {
+    if let Some(why) = net::missing() {
+        return skip(&why);
+    }
+    let mut cluster = entered_everywhere(3);
+    for (node, host) in cluster.nodes.iter().zip(1..) {
+        node.terminate();
+        // The only address of the host is that of a second network, which does not lead to the others.
+        for args in
+            ["addr flush dev eth0", "link add lan type bridge", "addr add 172.17.0.1/16 dev lan", "link set lan up"]
+        {
+            cluster.net().ip(host, args);
+        }
+    }
+    let starts = |node: &Node| node.log_text().matches("serving").count();
+    let before: Vec<usize> = cluster.nodes.iter().map(starts).collect();
+    cluster.nodes.iter().for_each(Node::start);
+    for (node, before) in cluster.nodes.iter().zip(before) {
+        wait_until("it runs without its address", || so(starts(node) > before, node.log_text()));
+    }
+    (1..=3).for_each(|host| cluster.net().move_host(host, net::address(host)));
+    wait_published(&cluster);
+
+    let at = cluster.followers()[0];
+    let to = net::address(100);
+    cluster.net().move_host(at + 1, to);
+    cluster.nodes[at].http = SocketAddr::new(to, 8500);
+    wait_published(&cluster);
+}
+
+/// Waits until the cluster is healthy, and has the address of each host for its node.
+fn wait_published(cluster: &Cluster) {
+    wait_until("the members have the addresses of their hosts", || {
+        let status = cluster.nodes[0].status()?;
+        cluster.nodes.iter().try_for_each(|node| {
+            let member = member(&status, &node.name)?;
+            so(member.rpc == format!("{}:8300", node.http.ip()), format!("{member:?}"))
+        })
+    });
+    cluster.wait_healthy();
+}
+
+#[test]
+fn an_address_at_which_a_member_does_not_answer_is_not_accepted() {
+    let cluster = entered(Options { nodes: 3, ..Options::default() });
+    let node = &cluster.nodes[cluster.followers()[0]];
+    node.terminate();
+    node.replace_in_config("[peer]\n", &format!("[peer]\nadvertise = \"{}\"\n", own_address()));
+    node.start();
+    node.wait_log(&["a member does not accept the address of this node"]);
+    wait_published(&cluster);
 }
 
 #[test]

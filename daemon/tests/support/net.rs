@@ -130,6 +130,11 @@ impl Net {
         run("ip", &format!("-n {host} addr add {to}/24 dev eth0"));
     }
 
+    /// Runs `ip` with these arguments on the node's host.
+    pub(crate) fn ip(&self, node: usize, args: &str) {
+        run("ip", &format!("-n {} {args}", self.netns(node)));
+    }
+
     fn nft(&self, rules: &str) {
         let mut child = Command::new("ip")
             .args(["netns", "exec", &format!("{}sw", self.prefix), "nft", "-f", "-"])

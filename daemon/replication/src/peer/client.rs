@@ -251,6 +251,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             sent = send => sent,
         };
         self.pool.metrics().snapshots.count(SnapshotOp::Send, sent.is_ok(), began.elapsed());
+        if let Err(SendError::Read { .. } | SendError::Short { .. } | SendError::Refused(_)) = &sent {
+            self.pool.doubt_snapshot();
+        }
         if let Ok(SnapshotResponse { vote: now }) = &sent
             && now.leader_id == vote.leader_id
         {

@@ -50,6 +50,8 @@ struct Shared {
     book: ArcSwap<Book>,
     /// The patience of this node with elections; empty until it is a member.
     patience: OnceLock<Patience>,
+    /// Notified when the file of a snapshot may be damaged.
+    snapshot_doubted: Notify,
     _stop: DropGuard,
 }
 
@@ -84,6 +86,7 @@ impl Pool {
         let dialer = Dialer { transport, local, metrics, encryption, left_behind, unreached, disks };
         let _stop = stop.drop_guard();
         let urgent_commit = Notify::new();
+        let snapshot_doubted = Notify::new();
         let shared = Shared {
             dialer,
             tasks,
@@ -95,6 +98,7 @@ impl Pool {
             not_sent,
             book,
             patience,
+            snapshot_doubted,
             _stop,
         };
         Pool { shared: Arc::new(shared) }
@@ -251,6 +255,20 @@ impl Pool {
             book
         });
         news
+    }
+
+    /// Returns the address at which this node connects to a member.
+    pub fn address_of(&self, node_id: u64, info: &NodeInfo) -> String {
+        self.target(node_id, info).address
+    }
+
+    /// Waits until a snapshot could not be read, or a member has refused it.
+    pub async fn snapshot_is_doubted(&self) {
+        self.shared.snapshot_doubted.notified().await;
+    }
+
+    pub(super) fn doubt_snapshot(&self) {
+        self.shared.snapshot_doubted.notify_one();
     }
 
     /// Closes all connections, and returns when all tasks have ended.

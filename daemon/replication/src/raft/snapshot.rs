@@ -1,9 +1,13 @@
-//! Builds a snapshot on request.
+//! Builds a snapshot on request, and in place of a damaged one.
 
 use super::reads::ReadError;
 use super::replica::Replica;
+use crate::storage::Storage;
+use crate::telemetry::chain;
 use openraft::async_runtime::watch::WatchReceiver;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
 
 /// The facts about a snapshot of this node's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,6 +20,11 @@ pub struct SnapshotInfo {
 
 /// Interval at which the raft core is asked again for the snapshot.
 const SNAPSHOT_LOOK: Duration = Duration::from_millis(200);
+/// Interval at which the newest snapshot is verified. In a quiet cluster, nothing else reads it for months.
+const VERIFY_EVERY: Duration = Duration::from_secs(3600);
+/// The pause after a verification is this many times as long as it took, because a member with a full disk refuses every transfer.
+const VERIFY_PAUSE_FACTOR: u32 = 20;
+const VERIFY_PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// Builds a snapshot of this node's state now.
 pub(super) async fn build(replica: &Replica) -> Result<SnapshotInfo, ReadError> {
@@ -27,7 +36,7 @@ pub(super) async fn build(replica: &Replica) -> Result<SnapshotInfo, ReadError> 
     while metrics.borrow_watched().snapshot.map_or(0, |id| id.index) < applied {
         // The request is repeated, because a snapshot that was already being built may end before this index.
         replica.raft.trigger().snapshot().await.map_err(|_| ReadError::Stopping)?;
-        if let Ok(gone) = tokio::time::timeout(SNAPSHOT_LOOK, metrics.changed()).await {
+        if let Ok(gone) = timeout(SNAPSHOT_LOOK, metrics.changed()).await {
             gone.map_err(|_| ReadError::Stopping)?;
         }
     }
@@ -39,4 +48,43 @@ pub(super) async fn build(replica: &Replica) -> Result<SnapshotInfo, ReadError> 
         bytes: newest.file.len,
         sha256: newest.file.sha256,
     })
+}
+
+/// Verifies the newest snapshot at the start, at intervals, and after a transfer that it may have spoilt. Replaces it if it is damaged.
+pub(super) async fn keep_intact(replica: Arc<Replica>) {
+    loop {
+        let began = Instant::now();
+        let is_intact = is_intact(&replica).await;
+        let pause = (began.elapsed() * VERIFY_PAUSE_FACTOR).max(VERIFY_PAUSE_MIN);
+        // The state of a fenced node must not get into a snapshot.
+        if !is_intact && !replica.is_fenced() && replica.raft.trigger().snapshot().await.is_err() {
+            return;
+        }
+        let next = async {
+            sleep(pause).await;
+            if is_intact {
+                timeout(VERIFY_EVERY, replica.pool.snapshot_is_doubted()).await.unwrap_or(());
+            }
+        };
+        if replica.tasks.stop.run_until_cancelled(next).await.is_none() {
+            return;
+        }
+    }
+}
+
+/// Returns `false` if the newest snapshot is damaged or gone, or if the log does not continue it.
+async fn is_intact(replica: &Replica) -> bool {
+    let state = Arc::clone(replica.state());
+    let metrics = replica.metrics.storage.clone();
+    // An earlier process may have set a snapshot aside without replacing it.
+    let purged = replica.raft.metrics().borrow_watched().purged;
+    let has_gap = state.newest_snapshot().and_then(|newest| newest.meta.last_log_id) < purged;
+    match tokio::task::spawn_blocking(move || Storage::check_snapshots(&state, &metrics)).await {
+        Ok(Ok(is_intact)) => is_intact && !has_gap,
+        Ok(Err(error)) => {
+            tracing::error!(error = chain(&error), "the snapshots cannot be verified");
+            true
+        }
+        Err(_stopping) => true,
+    }
 }

@@ -3,8 +3,10 @@
 use crate::durable;
 use heed::{Env, EnvFlags, EnvOpenOptions, MdbError, WithoutTls};
 use konsul_api::number::to_u64;
+use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 use rustix::fs::MemfdFlags;
 use rustix::mm::{Advice, madvise};
+use std::ffi::{CString, c_int};
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::ops::Range;
@@ -12,6 +14,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::ptr;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// The options for opening an environment.
@@ -130,6 +133,36 @@ pub(super) fn set_read_ahead(map: Range<usize>, is_on: bool) -> io::Result<()> {
     let advice = if is_on { Advice::Normal } else { Advice::Random };
     // SAFETY: neither advice changes the content of any memory, and the kernel refuses addresses that are not mapped.
     Ok(unsafe { madvise(ptr::without_provenance_mut(map.start), map.len(), advice) }?)
+}
+
+/// The signals with which the kernel ends a process that follows a damaged page out of the map or the file.
+const FAULTS: [Signal; 2] = [Signal::SIGBUS, Signal::SIGSEGV];
+/// The file that is removed after such a fault.
+static REMOVED_AT_FAULT: OnceLock<CString> = OnceLock::new();
+/// The earlier actions for [`FAULTS`]: those of the standard library, which report an overflow of the stack.
+static EARLIER_ACTIONS: OnceLock<[Option<SigAction>; 2]> = OnceLock::new();
+
+/// Removes this file when the process gets SIGBUS or SIGSEGV. Only the first call has an effect.
+#[expect(unsafe_code, reason = "LMDB does not check the pages that it reads")]
+pub(super) fn remove_at_memory_fault(path: CString) {
+    REMOVED_AT_FAULT.get_or_init(|| path);
+    let action = SigAction::new(SigHandler::Handler(on_memory_fault), SaFlags::SA_ONSTACK, SigSet::empty());
+    // SAFETY: the handler neither allocates nor locks, and makes only system calls that are async-signal-safe.
+    EARLIER_ACTIONS.get_or_init(|| FAULTS.map(|signal| unsafe { sigaction(signal, &action) }.ok()));
+}
+
+/// After the return, the instruction fails again, and the earlier action ends the process.
+#[expect(unsafe_code, reason = "restores the earlier handlers")]
+extern "C" fn on_memory_fault(_signal: c_int) {
+    if REMOVED_AT_FAULT.get().is_some_and(|path| rustix::fs::unlink(path.as_c_str()).is_ok()) {
+        let line = b"invalid memory access: the state may be damaged; it is rebuilt at the next start\n";
+        rustix::io::write(io::stderr(), line).unwrap_or_default();
+    }
+    let default = SigAction::new(SigHandler::SigDfl, SaFlags::empty(), SigSet::empty());
+    for (signal, earlier) in FAULTS.into_iter().zip(EARLIER_ACTIONS.get().copied().unwrap_or_default()) {
+        // SAFETY: the action is the default one, or one that `sigaction` has returned for this signal.
+        unsafe { sigaction(signal, &earlier.unwrap_or(default)) }.ok();
+    }
 }
 
 /// Returns the page size of the machine on which the environment was created: 4 KiB on most, 16 or 64 KiB on some.

@@ -11,7 +11,7 @@
 //! keeps the descriptor, the state is rebuilt there after a crash.
 //!
 //! After a failed flush it is unknown which pages are on disk: the kernel reports the loss once, and a second flush succeeds. So the first
-//! failure removes the `TRUST` file. Damaged content removes it as well.
+//! failure removes the `TRUST` file. Damaged content removes it as well, and so do SIGBUS and SIGSEGV, which a damaged page can cause.
 //!
 //! Each generation of the content has a directory of its own, `gen-<n>`, and the `TRUST` file names the one in use. To replace the content,
 //! a new directory is filled and synced, and then a new `TRUST` file is written. A crash leaves either the old content or the new one.
@@ -23,11 +23,14 @@ use crate::durable;
 use crate::telemetry::chain;
 use konsul_state::{StateError, Store};
 use rustix::fs::{AtFlags, StatxFlags};
+use std::ffi::CString;
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 const TRUST: &str = "TRUST";
@@ -94,6 +97,14 @@ pub(super) fn is_damage(error: &StateError) -> bool {
     }
 }
 
+/// Makes the next start rebuild the state in `dir` if this process gets SIGBUS or SIGSEGV. Otherwise that start would read the same page.
+pub fn distrust_after_memory_fault(dir: &Path) {
+    // A path with a null byte cannot be opened either.
+    if let Ok(path) = CString::new(dir.join(TRUST).as_os_str().as_bytes()) {
+        env::remove_at_memory_fault(path);
+    }
+}
+
 /// One generation of the content.
 #[derive(Debug)]
 pub(super) struct Generation {
@@ -101,6 +112,8 @@ pub(super) struct Generation {
     path: PathBuf,
     store: Store,
     read_ahead: ReadAhead,
+    /// Whether the last attempt to shorten the file has failed.
+    is_untrimmed: AtomicBool,
 }
 
 impl Generation {
@@ -114,9 +127,11 @@ impl Generation {
         self.read_ahead.adapt(&self.store);
     }
 
-    /// Returns the space that a failed transaction took.
+    /// Returns the space that a failed transaction took. On a read-only disk every attempt fails, so only the first one is logged.
     pub(super) fn trim(&self) {
-        if let Err(error) = env::trim(&self.path, self.store.env()) {
+        let trimmed = env::trim(&self.path, self.store.env());
+        let has_failed_before = self.is_untrimmed.swap(trimmed.is_err(), Ordering::Relaxed);
+        if let Some(error) = trimmed.err().filter(|_| !has_failed_before) {
             tracing::warn!(%error, path = %self.path.display(), "cannot shorten the file of the state");
         }
     }
@@ -318,7 +333,8 @@ impl Generations {
         let env = env::open(&path, &EnvOptions { map_bytes_max, ..self.options });
         let store = Store::open(env.map_err(|source| GenerationError::Env { source })?);
         let store = store.map_err(|source| GenerationError::Tables { source })?;
-        let generation = Generation { number, path, store, read_ahead: ReadAhead::default() };
+        let generation =
+            Generation { number, path, store, read_ahead: ReadAhead::default(), is_untrimmed: AtomicBool::new(false) };
         generation.adapt_read_ahead();
         Ok(generation)
     }

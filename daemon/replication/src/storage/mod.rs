@@ -33,6 +33,7 @@ pub use cluster_clock::{ClusterClock, ClusterTime};
 pub use cluster_facts::AclEnforcement;
 pub use env::{EnvError, EnvOptions, FileUse};
 pub use fence::Fence;
+pub use generation::distrust_after_memory_fault;
 pub use identity::Identity;
 pub use log::{LogReader, LogStore, Patience};
 pub use member_name::member_name;

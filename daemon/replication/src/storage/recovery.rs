@@ -114,16 +114,22 @@ impl Storage {
         Ok(Storage { log: log.store, state, identity, report, fence, unwitnessed, _locks: [lock, state_lock] })
     }
 
-    /// Verifies the snapshots of a trusted state. Call this once, in the background. A damaged snapshot is set aside, and the next one
-    /// replaces it. Returns the errors that were found.
-    pub fn check_snapshots(state: &StateStore, metrics: &StorageMetrics) -> Result<Vec<String>, SnapshotError> {
-        let mut found = Vec::new();
-        let newest = state.snapshots().newest(metrics, |error| {
+    /// Verifies the snapshot that is offered to followers, and sets damaged ones aside. Returns `false` if a new one has to be built. Until
+    /// then the lost one is still offered, and its transfer fails: an older one may not reach the log, and openraft ends without any.
+    pub fn check_snapshots(state: &StateStore, metrics: &StorageMetrics) -> Result<bool, SnapshotError> {
+        let offered = state.newest_snapshot().map(|offered| offered.meta.last_log_id);
+        let mut is_intact = true;
+        let found = state.snapshots().newest(None, |error| {
+            tracing::error!(message_id = events::SNAPSHOT_DAMAGED, %error, "a damaged snapshot was moved aside; a new one is built");
             metrics.snapshot_damaged.inc();
-            found.push(error.to_string());
+            is_intact = false;
         })?;
-        state.replace_unverified(newest);
-        Ok(found)
+        let position = found.as_ref().map(|found| found.meta.last_log_id);
+        // The checksum of the offered snapshot is unknown after a start. A newer file is still being built or installed.
+        if let Some(found) = found.filter(|_| position == offered) {
+            state.set_newest(found);
+        }
+        Ok(is_intact && position >= offered)
     }
 
     /// Opens the directory of the state, so that the descriptor can be kept for the next process. Returns `None` if one is kept already.
@@ -237,7 +243,7 @@ fn verified(
     report: &mut Report,
     metrics: &StorageMetrics,
 ) -> Result<Option<Verified>, OpenError> {
-    let newest = snapshots.newest(metrics, |error| {
+    let newest = snapshots.newest(Some(metrics), |error| {
         let message_id = events::SNAPSHOT_DAMAGED;
         tracing::error!(message_id, %error, "a damaged snapshot was moved aside; the previous one is used");
         metrics.snapshot_damaged.inc();

@@ -166,14 +166,14 @@ impl SnapshotDir {
         Ok(found)
     }
 
-    /// Returns the newest undamaged snapshot. Damaged ones are renamed, and their errors are passed to `damaged`.
+    /// Returns the newest undamaged snapshot. Damaged ones are renamed, and their errors are passed to `damaged`. `metrics` shows the progress.
     pub fn newest(
         &self,
-        metrics: &StorageMetrics,
+        metrics: Option<&StorageMetrics>,
         mut damaged: impl FnMut(&SnapshotError),
     ) -> Result<Option<Verified>, SnapshotError> {
         for path in self.list()? {
-            match verify(&path, Some(metrics)) {
+            match verify(&path, metrics) {
                 Ok(verified) => return Ok(Some(verified)),
                 Err(error @ (SnapshotError::Damaged { .. } | SnapshotError::Decode { .. })) => {
                     damaged(&error);
@@ -354,7 +354,7 @@ pub fn verify(path: &Path, metrics: Option<&StorageMetrics>) -> Result<Verified,
 }
 
 /// The placeholder for the digest of a file that was not read yet.
-pub(super) const UNVERIFIED: [u8; 32] = [0; 32];
+const UNVERIFIED: [u8; 32] = [0; 32];
 
 /// Reads the metadata of a snapshot without verifying the content. That is enough to offer it, because the receiver verifies it.
 pub fn peek(path: &Path) -> Result<Verified, SnapshotError> {

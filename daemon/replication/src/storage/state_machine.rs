@@ -15,7 +15,7 @@ use super::env::{self, FileUse};
 use super::generation::{Generation, GenerationError, Generations};
 use super::newer_version::needs_newer;
 use super::session_times::SessionTimes;
-use super::snapshot::{self, SnapshotDir, SnapshotError, Verified};
+use super::snapshot::{SnapshotDir, SnapshotError, Verified};
 use super::snapshot_file::SnapshotFile;
 use crate::metrics::{SnapshotOp, StorageMetrics};
 use crate::raft_types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
@@ -114,12 +114,6 @@ impl StateStore {
         self.current.load().store().view()
     }
 
-    /// Returns the addresses at which the members accept connections from each other, as of the last applied entry.
-    pub fn member_addresses(&self) -> Result<Vec<String>, StateError> {
-        let (_, membership) = position_of(&self.view()?)?;
-        Ok(membership.nodes().map(|(_, info)| info.rpc.clone()).collect())
-    }
-
     /// Whether the node with this id is in the applied membership.
     pub fn has_member(&self, id: u64) -> Result<bool, StateError> {
         let (_, membership) = position_of(&self.view()?)?;
@@ -216,17 +210,6 @@ impl StateStore {
         // A snapshot that took long to build may be finished after a newer one was received.
         if known.as_ref().is_none_or(|known| index(known) <= index(&newest)) {
             *known = Some(newest);
-        }
-    }
-
-    /// Replaces the unverified snapshot that was offered since the start, after the snapshots were checked.
-    pub(super) fn replace_unverified(&self, checked: Option<Verified>) {
-        let index = |v: &Option<Verified>| v.as_ref().and_then(|v| v.meta.last_log_id);
-        let mut newest = lock(&self.newest);
-        // A snapshot that was built or received meanwhile is verified and newer.
-        let unverified = newest.as_ref().is_some_and(|v| v.file.sha256 == snapshot::UNVERIFIED);
-        if unverified || index(&newest) < index(&checked) {
-            *newest = checked;
         }
     }
 

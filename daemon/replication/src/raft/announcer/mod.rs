@@ -4,10 +4,11 @@
 //! leader, and have that leader write the address into the membership. It answers whether node 7 still belongs to the cluster. If not, that
 //! is final, because ids are never granted twice, and node 7 stops.
 //!
-//! An address is accepted only from the node itself, over a connection that proved its identity. If the configuration of this node names
-//! another address of a member, that address is tried as well.
+//! An address is accepted only from the node itself, over a connection that proved its identity, and only after the receiver has
+//! reached the node there. If the configuration of this node names another address of a member, that address is tried as well.
 
 mod discovered;
+mod new_address;
 mod process;
 
 pub use process::DuplicateProcess;
@@ -22,7 +23,7 @@ use bytes::Bytes;
 use process::Processes;
 use rand::RngExt;
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
@@ -54,11 +55,13 @@ pub struct Announcer {
     /// The addresses of members in the configuration of this node, by member name.
     hints: Arc<HashMap<String, String>>,
     processes: Arc<Processes>,
+    /// The last address of this node about which the log says that a member has refused it.
+    refused: Arc<Mutex<String>>,
 }
 
 impl Announcer {
     pub(super) fn new(replica: Arc<Replica>, membership: Membership, hints: HashMap<String, String>) -> Announcer {
-        Announcer { replica, membership, hints: Arc::new(hints), processes: Arc::default() }
+        Announcer { replica, membership, hints: Arc::new(hints), processes: Arc::default(), refused: Arc::default() }
     }
 
     /// Waits until a member reports that the cluster was recovered and continued without this node. From then on this node neither votes
@@ -139,6 +142,12 @@ impl Announcer {
         is_written
     }
 
+    /// Announces a new address of this node. The announcement is repeated until the membership has that address.
+    pub async fn move_to(&self, rpc: &str) {
+        self.replica.info.store(Arc::new(NodeInfo { rpc: rpc.to_owned(), ..self.replica.info() }));
+        self.greet_all(Why::Moved).await;
+    }
+
     /// Waits until the membership has this information about this node, or the node is stopping.
     async fn until_stated(&self, info: &NodeInfo) {
         let myself = self.replica.identity.node_id;
@@ -152,14 +161,16 @@ impl Announcer {
 
     async fn greet_all(&self, why: Why) {
         let myself = self.replica.identity.node_id;
-        if why == Why::Moved && self.replica.leading_term().is_some() {
-            // No announcement is needed: the leader writes the membership itself.
-            self.write_address(myself, self.replica.info()).await;
+        let info = self.replica.info();
+        let members = self.replica.status().members;
+        // A leader writes its own address as soon as another member has reached it there. The only voter cannot wait for that.
+        let mut is_unwritten = why == Why::Moved && self.replica.leading_term().is_some();
+        if is_unwritten && members.iter().all(|member| member.peer.id == myself || !member.voter) {
+            self.write_address(myself, info).await;
             return;
         }
-        let others: Vec<Peer> = self.replica.status().members.into_iter().map(|member| member.peer).collect();
         let mut greetings = JoinSet::new();
-        for other in others.into_iter().filter(|other| other.id != myself) {
+        for other in members.into_iter().map(|member| member.peer).filter(|other| other.id != myself) {
             let elsewhere = self.hints.get(&other.info.name).filter(|rpc| **rpc != other.info.rpc).cloned();
             let (this, target) = (self.clone(), other.clone());
             greetings.spawn(async move { this.greet(target, None).await });
@@ -169,10 +180,12 @@ impl Announcer {
             }
         }
         while let Some(greeted) = greetings.join_next().await {
-            if let Ok(Some((by, standing))) = greeted
-                && self.takes_standing(&by, standing)
-            {
+            let Ok(Some((by, standing))) = greeted else { continue };
+            if self.takes_standing(&by, standing) {
                 return;
+            }
+            if standing == Standing::Member && std::mem::take(&mut is_unwritten) {
+                self.write_address(myself, info.clone()).await;
             }
         }
     }
@@ -219,6 +232,9 @@ impl Announcer {
         {
             tracing::info!(node = other.id, %name, %address, "found a member at the configured address");
         }
+        if let Ok(Err(Refusal::Unreadable(why))) = Answered::<Standing>::decode(&answer) {
+            self.note_refusal(&name, &why);
+        }
         standing(&answer).map(|standing| (name, standing))
     }
 
@@ -236,19 +252,23 @@ impl Announcer {
             Err(error) => return Err(Refusal::Unreadable(error.to_string())),
         }
         let Some(member) = self.replica.peer(id) else { return Ok(Standing::Stranger) };
-        if let Some(process) = process
-            && !self.has_seat(&member, process, &info.rpc).await
-        {
+        let seat = async {
+            let Some(process) = process else { return true };
+            self.has_seat(&member, process, &info.rpc).await
+        };
+        // One after the other, the two could take longer than the sender waits.
+        let (has_seat, reached) = tokio::join!(seat, self.reach_at(&member, &info));
+        if !has_seat {
             return Ok(Standing::Duplicate);
         }
+        // Every released version decodes this refusal, and repeats its greeting after it.
+        reached.map_err(Refusal::Unreadable)?;
         let stated = member.info;
         // A new name is accepted only from a node that has proven its id.
         let is_renamed = from.vouched && from.name == info.name;
-        if stated != info && (stated.name == info.name || is_renamed) {
-            if stated.rpc != info.rpc {
-                self.replica.pool.heard_at(id, &info.rpc);
-            }
-            if self.replica.leading_term().is_some() {
+        if stated.name == info.name || is_renamed {
+            self.replica.pool.heard_at(id, &info.rpc);
+            if stated != info && self.replica.leading_term().is_some() {
                 let this = self.clone();
                 self.replica.tasks.spawn(async move { this.write_address(id, info).await });
             }

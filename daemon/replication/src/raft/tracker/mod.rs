@@ -26,5 +26,6 @@ pub(super) fn start(replica: &Arc<Replica>, announcer: &Announcer, gauges: &Gaug
     replica.tasks.spawn(async move { campaign::begin(candidate, announcer).await });
     let housekeeper = Housekeeper { replica: Arc::clone(replica), gauges: gauges.clone() };
     replica.tasks.spawn(async move { housekeeper.run().await });
+    replica.tasks.spawn(super::snapshot::keep_intact(Arc::clone(replica)));
     replica.tasks.spawn(async move { in_touch.keep_in_touch().await });
 }

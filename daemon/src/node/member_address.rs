@@ -1,0 +1,75 @@
+//! Keeps the address of a member current, if the configuration names none. The host may get its address after the start, or another one.
+
+use crate::cluster::local;
+use crate::durable;
+use crate::raft::Consensus;
+use crate::telemetry::chain;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+/// Pause between two reads of the addresses of this host.
+const LOOK: Duration = Duration::from_secs(2);
+/// Pause while the raft core has not published the members yet.
+const LOOK_FOR_MEMBERS: Duration = Duration::from_millis(50);
+
+/// The address that this member publishes.
+pub(super) struct MemberAddress {
+    pub(super) consensus: Consensus,
+    pub(super) listen: SocketAddr,
+    /// The file from which the next start reads the address.
+    pub(super) file: PathBuf,
+    pub(super) current: SocketAddr,
+}
+
+impl MemberAddress {
+    /// Announces each new address of this host. Never returns.
+    pub(super) async fn follow(mut self) {
+        // The node returns to these addresses whenever the host has them. So an address that comes late wins over one that came earlier.
+        let usual: Vec<SocketAddr> = self.stated().await.into_iter().chain([self.current]).collect();
+        loop {
+            if let Some(now) = self.determine(&usual).await.filter(|now| *now != self.current) {
+                self.move_to(now).await;
+            }
+            sleep(LOOK).await;
+        }
+    }
+
+    /// Returns the address that the membership has for this node, if other hosts could use it.
+    async fn stated(&self) -> Option<SocketAddr> {
+        loop {
+            if let Some(myself) = self.consensus.member(self.consensus.identity().node_id) {
+                return myself.info.rpc.parse().ok().filter(|stated: &SocketAddr| !stated.ip().is_loopback());
+            }
+            sleep(LOOK_FOR_MEMBERS).await;
+        }
+    }
+
+    /// Returns a known address that the host has, or else the one from which it reaches a member. `None`: it has no usable address yet.
+    async fn determine(&self, usual: &[SocketAddr]) -> Option<SocketAddr> {
+        let listen = self.listen;
+        let known = [usual, &[self.current]].concat();
+        // A host with many containers has hundreds of interfaces.
+        if let Some(kept) = spawn_blocking(move || local::kept(&known, listen)).await.ok()? {
+            return Some(kept);
+        }
+        let reached = self.consensus.announcer().reached_addresses().await;
+        if reached.is_empty() && self.consensus.status().members.len() > 1 {
+            return None;
+        }
+        let toward = reached.iter().find_map(|address| address.parse().ok());
+        spawn_blocking(move || local::advertised(None, listen, toward)).await.ok()?.ok()?.parse().ok()
+    }
+
+    async fn move_to(&mut self, now: SocketAddr) {
+        tracing::info!(before = %self.current, %now, "the address of this host has changed");
+        self.current = now;
+        let file = self.file.clone();
+        if let Ok(Err(error)) = spawn_blocking(move || durable::write(&file, now.to_string().as_bytes())).await {
+            tracing::warn!(error = chain(&error), "cannot store the new address; the next start determines it again");
+        }
+        self.consensus.announcer().move_to(&now.to_string()).await;
+    }
+}
