@@ -93,6 +93,8 @@ fn the_default_file_sets_every_key_and_means_the_defaults() {
     let mut written = load(&text);
     // A configured port is required, even if Consul runs on the same host.
     assert!(!std::mem::replace(&mut written.dns.is_listen_default, true));
+    // On an agent, a key that is set applies instead of the value of its server.
+    assert_eq!(std::mem::take(&mut written.dns.overrides).only_passing, Some(false));
     assert_eq!(written, load(""));
     for key in KEYS {
         let name = key.name();
@@ -301,6 +303,7 @@ fn the_shown_configuration_means_the_same_as_its_source() {
         let shown = shown::shown(&settings);
         let mut again = load(&shown);
         again.dns.is_listen_default = config.dns.is_listen_default;
+        again.dns.overrides = config.dns.overrides.clone();
         assert_eq!(format!("{:#?}", again), format!("{config:#?}"), "{}\n{shown}", path.display());
     }
     assert!(valid >= 5, "{valid} valid cases in {}", dir.display());

@@ -24,6 +24,53 @@ pub struct DnsConfig {
     pub max_stale: Option<Duration>,
     pub udp: UdpLimits,
     pub tcp: TcpLimits,
+    pub overrides: DnsOverrides,
+}
+
+/// The keys about the content of answers that the configuration of a host sets itself. A server answers the clients of a host without a server
+/// by these, and by its own values for the others.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub struct DnsOverrides {
+    pub domain: Option<String>,
+    pub alt_domain: Option<Option<String>>,
+    pub answers_reverse: Option<bool>,
+    pub node_ttl: Option<u32>,
+    pub service_ttl: Option<u32>,
+    pub soa_minimum: Option<u32>,
+    pub only_passing: Option<bool>,
+    /// 0: no limit.
+    pub max_stale_ms: Option<u64>,
+    pub udp_answers_max: Option<usize>,
+    pub udp_bytes_max: Option<usize>,
+    pub marks_truncated: Option<bool>,
+}
+
+impl DnsConfig {
+    /// Returns the configuration for the clients of a host with these overrides.
+    pub(super) fn with(&self, host: &DnsOverrides) -> DnsConfig {
+        let domain = host.domain.as_ref().or_else(|| self.domains.first());
+        let alt_domain = host.alt_domain.as_ref().map_or_else(|| self.domains.get(1), Option::as_ref);
+        let max_stale = host.max_stale_ms.map(Duration::from_millis).or(self.max_stale);
+        DnsConfig {
+            domains: domain.into_iter().chain(alt_domain).cloned().collect(),
+            answers_reverse: host.answers_reverse.unwrap_or(self.answers_reverse),
+            records: RecordRules {
+                node_ttl: host.node_ttl.unwrap_or(self.records.node_ttl),
+                service_ttl: host.service_ttl.unwrap_or(self.records.service_ttl),
+                soa_minimum: host.soa_minimum.unwrap_or(self.records.soa_minimum),
+                only_passing: host.only_passing.unwrap_or(self.records.only_passing),
+            },
+            max_stale: max_stale.filter(|max| !max.is_zero()),
+            udp: UdpLimits {
+                answers_max: host.udp_answers_max.unwrap_or(self.udp.answers_max),
+                bytes_max: host.udp_bytes_max.unwrap_or(self.udp.bytes_max),
+                marks_truncated: host.marks_truncated.unwrap_or(self.udp.marks_truncated),
+                rate: self.udp.rate.clone(),
+            },
+            overrides: host.clone(),
+            ..self.clone()
+        }
+    }
 }
 
 /// Rules for the content of records.

@@ -1,47 +1,69 @@
-//! Sends a host without a server the answers to its questions, and each answer again when it changes. So the host answers queries itself.
+//! The format in which a server sends a host without a server the answers to its questions, and each answer again when it changes.
 //!
 //! The host sends its queries, each preceded by its length, as over TCP. The response is a stream of frames, each preceded by its length. The
 //! first one has the limits for replies over UDP. Each of the others has the number of a query and the answer to it.
+//!
+//! Hosts since 0.4.0 also send their [`DnsOverrides`]. Then each answer ends with its [`Source`], and a frame with the number after the last
+//! query confirms that all changes up to its source were sent. Servers before 0.4.0 ignore the overrides.
 
-use super::config::UdpLimits;
+use super::config::{DnsOverrides, UdpLimits};
 use super::message::{self, Transport};
 use super::records::{Entry, Owner, Record, Reply, Tail, Target};
-use super::resolver::Resolver;
-use crate::raft::Consensus;
-use crate::watch::LastChange;
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use hickory_proto::op::Query;
 use konsul_state::{
-    Decode, DecodeError, Encode as _, Index, Reader, Writer, decode_versioned, encode_versioned, fields, variants,
+    Decode, DecodeError, Encode, Index, Reader, Writer, decode_versioned, encode_versioned, encoded, fields, variants,
 };
-use std::error::Error;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::io;
-use std::time::Duration;
-use tokio::sync::mpsc;
-use tokio::time::sleep;
 
 const VERSION: u8 = 1;
 const LENGTH_BYTES: usize = 4;
 /// A longer frame is an error.
 const FRAME_BYTES_MAX: usize = 1 << 20;
-/// The answers are sent in pieces of about this size.
-const PIECE_BYTES: usize = 64 << 10;
-/// A longer answer is not sent, because each change would send all of it again. The host forwards queries for it.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
-/// Pause after a change, so that a service that changes constantly costs little.
-const PAUSE: Duration = Duration::from_millis(20);
-/// How often a server checks whether it may still answer from its state.
-const PERMIT_INTERVAL: Duration = Duration::from_secs(10);
+/// The most questions that a host follows.
+pub(super) const QUESTIONS_MAX: usize = 1_000;
 
-/// A question of the host.
-struct Followed {
-    question: Query,
-    last_change: LastChange,
-    /// The index of the state from which the answer was last computed.
-    read_at: Option<Index>,
-    /// The hash of the answer that the host has.
-    sent: Option<u64>,
+/// The origin of an answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Source {
+    /// The index of a state that has the answer.
+    pub(super) state: Index,
+    pub(super) has_leader: bool,
+    /// The time since the server has heard a leader.
+    pub(super) lag_ms: u64,
+    /// `dns.max_stale` for this host.
+    pub(super) max_stale_ms: Option<u64>,
+}
+
+/// A frame after the first one.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct AnswerFrame {
+    /// The number of the query.
+    pub(super) number: usize,
+    /// `None`: the host has to forward the query.
+    pub(super) reply: Option<Reply>,
+    pub(super) source: Option<Source>,
+}
+
+impl DnsOverrides {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        encode_versioned(VERSION, self)
+    }
+
+    /// Decodes the overrides that a host has sent.
+    pub fn decode(bytes: &[u8]) -> Result<DnsOverrides, DecodeError> {
+        decode_versioned(VERSION, "DNS settings", bytes)
+    }
+}
+
+/// Returns the response to a forwarded query of a host that has sent its overrides.
+pub(super) fn with_source(source: Source, message: &[u8]) -> Vec<u8> {
+    [&encoded(&source), message].concat()
+}
+
+/// Returns the source and the message in such a response.
+pub(super) fn split_source(response: &[u8]) -> Result<(Source, &[u8]), DecodeError> {
+    let mut from = Reader::new(response);
+    Ok((Decode::get(&mut from, "source")?, from.rest()))
 }
 
 /// Appends a query to the request of the host.
@@ -50,95 +72,15 @@ pub(super) fn put_query(out: &mut Vec<u8>, query: &[u8]) {
     out.extend_from_slice(query);
 }
 
-/// Returns the questions in the request of a host; `None`: one of them is not valid.
+/// Returns the questions in the request of a host; `None`: one of them is not valid, or there are too many.
 pub fn questions(mut request: &[u8]) -> Option<Vec<Query>> {
     let mut questions = Vec::new();
-    while let Some((length, rest)) = request.split_first_chunk() {
+    while let Some((length, rest)) = request.split_first_chunk().filter(|_| questions.len() < QUESTIONS_MAX) {
         let (query, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
         questions.push(message::read(query).ok()?.question);
         request = rest;
     }
     request.is_empty().then_some(questions)
-}
-
-/// Sends the answers to these questions of a host, and each one again when it changes, until the host closes its connection or this node may
-/// not answer.
-pub async fn follow(
-    resolver: &Resolver,
-    consensus: &Consensus,
-    host: &str,
-    questions: Vec<Query>,
-    to: mpsc::Sender<io::Result<Bytes>>,
-) {
-    let watches = consensus.watches();
-    let mut changes = watches.on(questions.iter().flat_map(|question| resolver.topics(question)).collect());
-    let followed = |question| {
-        let last_change = watches.on(resolver.topics(&question)).last_change();
-        Followed { question, last_change, read_at: None, sent: None }
-    };
-    let mut followed: Vec<Followed> = questions.into_iter().map(followed).collect();
-    let mut frames = Vec::new();
-    put_frame(&mut frames, limits(&resolver.config.udp));
-    loop {
-        if let Err(error) = answer(resolver, consensus, host, &mut followed, &mut frames).await {
-            return tracing::debug!(host, error, "a host no longer receives the answers to its DNS queries");
-        }
-        let is_whole = frames.len() < PIECE_BYTES;
-        if !frames.is_empty() && to.send(Ok(Bytes::from(std::mem::take(&mut frames)))).await.is_err() {
-            return;
-        }
-        if !is_whole {
-            continue;
-        }
-        tokio::select! {
-            () = to.closed() => return,
-            () = changes.changed() => sleep(PAUSE).await,
-            () = sleep(PERMIT_INTERVAL) => {}
-        }
-    }
-}
-
-/// Appends answers that have changed, until they fill a piece.
-async fn answer(
-    resolver: &Resolver,
-    consensus: &Consensus,
-    host: &str,
-    followed: &mut [Followed],
-    frames: &mut Vec<u8>,
-) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let permit = resolver.permit(consensus).await?;
-    let view = consensus.view(&permit)?;
-    let read_at = view.applied()?;
-    for (number, followed) in followed.iter_mut().enumerate() {
-        if frames.len() >= PIECE_BYTES {
-            break;
-        }
-        if followed.read_at.is_some_and(|read_at| followed.last_change.at() <= read_at) {
-            continue;
-        }
-        let reply = resolver.reply(&followed.question, host, &view)?;
-        followed.read_at = Some(read_at);
-        let may_send = reply.can_be_kept && reply.bytes() <= ANSWER_BYTES_MAX;
-        let mut frame = Writer::new();
-        frame.usize(number);
-        frame.bool(may_send);
-        if may_send {
-            put_reply(&mut frame, &reply);
-        }
-        let frame = frame.into_vec();
-        // Most changes of a check do not change the answer.
-        let hash = hash(&frame);
-        if followed.sent.replace(hash) != Some(hash) {
-            put_frame(frames, frame);
-        }
-    }
-    Ok(())
-}
-
-fn hash(frame: &[u8]) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    frame.hash(&mut hasher);
-    hasher.finish()
 }
 
 fn put_frame(out: &mut Vec<u8>, frame: Vec<u8>) {
@@ -160,8 +102,9 @@ pub(super) fn take_frame(received: &mut BytesMut) -> Result<Option<BytesMut>, De
     Ok(Some(frame.split_off(LENGTH_BYTES)))
 }
 
-fn limits(udp: &UdpLimits) -> Vec<u8> {
-    encode_versioned(VERSION, &(udp.answers_max, udp.bytes_max, udp.marks_truncated))
+/// Appends the first frame.
+pub(super) fn put_limits(out: &mut Vec<u8>, udp: &UdpLimits) {
+    put_frame(out, encode_versioned(VERSION, &(udp.answers_max, udp.bytes_max, udp.marks_truncated)));
 }
 
 /// Decodes the first frame.
@@ -170,23 +113,36 @@ pub(super) fn read_limits(frame: &[u8]) -> Result<Transport, DecodeError> {
     Ok(Transport::Udp { answers_max, bytes_max, marks_truncated })
 }
 
-/// Decodes another frame: the number of a query, and its answer. Without an answer, the host has to forward the query.
-pub(super) fn read_answer(frame: &[u8]) -> Result<(usize, Option<Reply>), DecodeError> {
+/// Appends another frame. `reply`: from [`encode_reply`].
+pub(super) fn put_answer(out: &mut Vec<u8>, number: usize, reply: Option<&[u8]>, source: Option<Source>) {
+    let mut frame = Writer::new();
+    frame.usize(number);
+    frame.bool(reply.is_some());
+    frame.raw(reply.unwrap_or_default());
+    source.iter().for_each(|source| source.put(&mut frame));
+    put_frame(out, frame.into_vec());
+}
+
+/// Decodes another frame.
+pub(super) fn read_answer(frame: &[u8]) -> Result<AnswerFrame, DecodeError> {
     let mut from = Reader::new(frame);
     let number = from.usize("number")?;
     let reply = if from.bool("answer")? { Some(read_reply(&mut from)?) } else { None };
+    let source = if from.rest().is_empty() { None } else { Some(Decode::get(&mut from, "source")?) };
     from.end("answer")?;
-    Ok((number, reply))
+    Ok(AnswerFrame { number, reply, source })
 }
 
-fn put_reply(out: &mut Writer, reply: &Reply) {
+pub(super) fn encode_reply(reply: &Reply) -> Vec<u8> {
+    let mut out = Writer::new();
     out.u16(reply.code.into());
     for flag in [reply.is_authoritative, reply.offers_recursion, reply.is_ordered] {
         out.bool(flag);
     }
-    reply.entries.put(out);
-    reply.authority.put(out);
-    reply.notes.put(out);
+    reply.entries.put(&mut out);
+    reply.authority.put(&mut out);
+    reply.notes.put(&mut out);
+    out.into_vec()
 }
 
 fn read_reply(from: &mut Reader<'_>) -> Result<Reply, DecodeError> {
@@ -210,6 +166,34 @@ fn read_reply(from: &mut Reader<'_>) -> Result<Reply, DecodeError> {
     Ok(reply)
 }
 
+impl Encode for Source {
+    fn put(&self, to: &mut Writer) {
+        (self.state.get(), self.has_leader).put(to);
+        (self.lag_ms, self.max_stale_ms).put(to);
+    }
+}
+
+impl Decode<'_> for Source {
+    fn get(from: &mut Reader<'_>, what: &'static str) -> Result<Source, DecodeError> {
+        let (state, has_leader) = Decode::get(from, what)?;
+        let (lag_ms, max_stale_ms) = Decode::get(from, what)?;
+        Ok(Source { state: Index::new(state), has_leader, lag_ms, max_stale_ms })
+    }
+}
+
+fields!(DnsOverrides {
+    domain,
+    alt_domain,
+    answers_reverse,
+    node_ttl,
+    service_ttl,
+    soa_minimum,
+    only_passing,
+    max_stale_ms,
+    udp_answers_max,
+    udp_bytes_max,
+    marks_truncated
+});
 fields!(Entry { record, chain, target, glue });
 fields!(Target { at, head, tail });
 variants!(Tail { 0 => Address, 1 => Node });
@@ -221,7 +205,6 @@ mod tests {
     use super::*;
     use crate::mangled::survive;
     use hickory_proto::op::ResponseCode;
-    use konsul_state::encoded;
 
     fn reply() -> Reply {
         let record = |owner, body: &[u8]| Record { owner, body: body.into() };
@@ -237,16 +220,20 @@ mod tests {
 
     #[test]
     fn an_answer_survives_the_wire() {
-        let mut frame = Writer::new();
-        frame.usize(7);
-        frame.bool(true);
-        put_reply(&mut frame, &reply());
-        let frame = frame.into_vec();
-        assert_eq!(read_answer(&frame).unwrap(), (7, Some(reply())));
+        let source = Source { state: Index::new(9), has_leader: true, lag_ms: 3, max_stale_ms: Some(5) };
+        let frames = [None, Some(source)].map(|source| {
+            let mut out = Vec::new();
+            put_answer(&mut out, 7, Some(&encode_reply(&reply())), source);
+            let frame = out.split_off(LENGTH_BYTES);
+            assert_eq!(read_answer(&frame).unwrap(), AnswerFrame { number: 7, reply: Some(reply()), source });
+            frame
+        });
+        assert_eq!(frames[1], [&frames[0][..], &[9, 1, 3, 1, 5]].concat(), "as it was first written");
+        assert_eq!(split_source(&with_source(source, b"message")).unwrap(), (source, &b"message"[..]));
         let (main, address) = ([0, 10].as_slice(), b"\x01\x02\x03\x01a\0\x07address");
         let entry = [main, b"srv record", address, &[1, 2, 3, 0, 1, 1, 4], b"glue"].concat();
         assert_eq!(encoded(&reply().entries[0]), entry, "version 1 as it was first written");
-        survive(&[frame], |mangled| drop(read_answer(mangled)));
+        survive(&frames, |mangled| drop(read_answer(mangled)));
     }
 
     #[test]

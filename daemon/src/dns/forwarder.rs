@@ -1,10 +1,9 @@
 //! The DNS interface of a host without a server. It answers repeated questions itself, from answers that a server keeps up to date, and forwards
-//! the others. While no server answers, it returns the last reply.
+//! the others. While no server answers, it returns the last answer.
 
-use super::config::DnsConfig;
-use super::followed::{read_answer, read_limits, take_frame};
-use super::kept_replies::{Asked, KeptReplies, may_use_token};
-use super::live_answers::{LiveAnswers, UNUSED_MAX};
+use super::answer_store::{AnswerStore, Forwarded, Moment, UNUSED_MAX, may_use_token};
+use super::config::{DnsConfig, DnsOverrides};
+use super::followed::{AnswerFrame, read_answer, read_limits, split_source, take_frame};
 use super::message::{self, Request, Transport};
 use super::records::Reply;
 use super::responder::{Admission, Client};
@@ -16,10 +15,12 @@ use crate::upstream::{self, Upstream, UpstreamError};
 use bytes::BytesMut;
 use hickory_proto::op::{Query, ResponseCode};
 use http_body_util::BodyExt as _;
+use hyper::header::CONTENT_TYPE;
 use hyper::http::uri::InvalidUri;
 use hyper::{Method, StatusCode};
 use konsul_state::DecodeError;
-use std::cell::RefCell;
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::ops::Range;
 use std::rc::Rc;
@@ -34,12 +35,12 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-/// Queries over UDP that wait for a server at the same time. Further ones stay in their socket.
+/// Queries over UDP that wait for a server at the same time. Further ones get the last answer, or SERVFAIL.
 const QUERIES_MAX: usize = 1_024;
 /// Time limit for the reply of a server. Stub resolvers give up after five seconds.
 const REPLY_MAX: Duration = Duration::from_secs(2);
 /// How long further questions are collected before all of them are sent to a server again. It doubles each time, because the server has to
-/// compute all answers again.
+/// send all answers again.
 const GATHER_MIN: Duration = Duration::from_secs(1);
 const GATHER_MAX: Duration = Duration::from_secs(30);
 /// Pause after a server has stopped to send answers.
@@ -62,7 +63,7 @@ pub fn start(
     runtime: Handle,
     stop: CancellationToken,
 ) -> io::Result<impl Future<Output = ()> + Send> {
-    on_thread(async move || serve(parts, runtime, stop).await)
+    on_thread("dns", async move || serve(parts, runtime, stop).await)
 }
 
 async fn serve(parts: ForwarderParts, runtime: Handle, stop: CancellationToken) {
@@ -74,8 +75,9 @@ async fn serve(parts: ForwarderParts, runtime: Handle, stop: CancellationToken) 
         upstream,
         runtime,
         shared: SharedReplies::default(),
-        kept: RefCell::default(),
-        live: RefCell::new(LiveAnswers::new()),
+        store: RefCell::new(AnswerStore::new(Transport::udp(&config.udp), config.max_stale)),
+        overrides: percent_encode(&config.overrides.encode(), NON_ALPHANUMERIC).to_string(),
+        warns_of_old_server: Cell::new(config.overrides != DnsOverrides::default()),
         wanted: Notify::new(),
     });
     let mut tasks = JoinSet::new();
@@ -117,12 +119,8 @@ async fn forward_all(
     let places = Arc::new(Semaphore::new(QUERIES_MAX));
     let mut query = vec![0; udp::QUERY_BYTES_MAX];
     loop {
-        let next = async {
-            let place = Arc::clone(&places).acquire_owned().await.expect("the semaphore is never closed");
-            let received = socket.async_io(Interest::READABLE, || udp::receive(&socket, &mut query, is_wildcard)).await;
-            (place, received)
-        };
-        let Some((place, received)) = stop.run_until_cancelled(next).await else { return Ok(()) };
+        let next = socket.async_io(Interest::READABLE, || udp::receive(&socket, &mut query, is_wildcard));
+        let Some(received) = stop.run_until_cancelled(next).await else { return Ok(()) };
         let arrived = match received {
             Ok(Some(arrived)) => arrived,
             Ok(None) => continue,
@@ -135,6 +133,11 @@ async fn forward_all(
         let (query, mut reply) = (&query[..arrived.bytes], Vec::new());
         let Some(request) = forwarder.answer_here(query, Client::Udp(arrived.client), &mut reply) else {
             send(&socket, &reply, &arrived).await;
+            continue;
+        };
+        // Not waiting for a place, because the next queries may need no server.
+        let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
+            send(&socket, &forwarder.or_last(&request, false, None), &arrived).await;
             continue;
         };
         let (query, socket, forwarder) = (query.to_vec(), Rc::clone(&socket), Rc::clone(forwarder));
@@ -162,8 +165,11 @@ struct Forwarder {
     /// Runs the requests to servers.
     runtime: Handle,
     shared: SharedReplies,
-    kept: RefCell<KeptReplies>,
-    live: RefCell<LiveAnswers>,
+    store: RefCell<AnswerStore>,
+    /// The settings of this host, as a parameter of requests.
+    overrides: String,
+    /// Whether this host has settings, and has not logged yet that a server ignores them.
+    warns_of_old_server: Cell<bool>,
     /// Signals that the answers to more questions should be requested.
     wanted: Notify,
 }
@@ -201,7 +207,12 @@ impl Forwarder {
     /// Appends the reply to a query if it needs no server. Otherwise returns the request.
     fn answer_here(&self, query: &[u8], client: Client, out: &mut Vec<u8>) -> Option<Request> {
         let request = self.admission.admit(query, client, out)?;
-        let Some(reply) = self.current_reply(&request, query, client == Client::Tcp) else { return Some(request) };
+        let moment = self.moment(&request.question);
+        let mut store = self.store.borrow_mut();
+        if store.count(&request, query, &moment) {
+            self.wanted.notify_one();
+        }
+        let Some(reply) = store.reply(&request, client == Client::Tcp, &moment) else { return Some(request) };
         self.admission.count(&request, result(&reply));
         out.extend(reply);
         None
@@ -209,57 +220,43 @@ impl Forwarder {
 
     /// Returns the reply of a server, or else the last one that this host knows.
     async fn answer_elsewhere(&self, request: &Request, query: &[u8], is_tcp: bool) -> Vec<u8> {
-        let reply = self.forwarded_reply(request, query, is_tcp).await;
-        self.admission.count(request, result(&reply));
-        reply
+        let rights = self.moment(&request.question).rights;
+        let forward = async {
+            let transport = if is_tcp { "tcp" } else { "udp" };
+            let path = format!("/v1/internal/agent/dns?transport={transport}&settings={}", self.overrides);
+            let forwarded =
+                self.on_runtime(forward(self.upstream.clone(), path, query.to_vec(), rights)).await.ok()??;
+            if forwarded.source.is_none() && self.warns_of_old_server.take() {
+                tracing::warn!(
+                    "the server is older than 0.4.0, so its dns.* settings apply instead of those of this host"
+                );
+            }
+            self.store.borrow_mut().newest(request, is_tcp, forwarded, &self.moment(&request.question))
+        };
+        let reply = self.shared.reply(query, is_tcp, rights, forward).await;
+        self.or_last(request, is_tcp, reply)
     }
 
-    async fn forwarded_reply(&self, request: &Request, query: &[u8], is_tcp: bool) -> Vec<u8> {
-        let asked = Asked::of(request, is_tcp);
-        let rights = self.rights(&request.question);
-        if self.upstream.is_cut_off()
-            && let Some(reply) = self.kept.borrow_mut().find(&asked, query, rights)
-        {
-            return reply;
-        }
-        let forward = async {
-            let reply = self.on_runtime(forward(self.upstream.clone(), query.to_vec(), is_tcp)).await.ok()??;
-            self.live.borrow_mut().replaced(&request.question);
-            self.kept.borrow_mut().keep(asked.clone(), &reply, rights);
-            Some(reply)
-        };
-        if let Some(reply) = self.shared.reply(query, is_tcp, rights, forward).await {
-            return reply;
-        }
-        let live = self.live.borrow_mut().reply(request, is_tcp, self.upstream.dns_rights(), true);
-        let kept = live.or_else(|| self.kept.borrow_mut().find(&asked, query, self.rights(&request.question)));
-        kept.unwrap_or_else(|| {
+    /// Returns this reply of a server, or else the last one that this host knows, or else SERVFAIL.
+    fn or_last(&self, request: &Request, is_tcp: bool, reply: Option<Vec<u8>>) -> Vec<u8> {
+        let last = || self.store.borrow_mut().last_reply(request, is_tcp, &self.moment(&request.question));
+        let reply = reply.or_else(last).unwrap_or_else(|| {
             let (mut reply, failed) = (Vec::new(), Reply::of_others(ResponseCode::ServFail));
             message::write(&mut reply, request, &failed, &mut [], Transport::Tcp, &mut rand::rng());
             reply
-        })
-    }
-
-    /// Returns the reply from an answer that a server keeps up to date. Prepared queries may need the rights of a token, so servers run them.
-    fn current_reply(&self, request: &Request, query: &[u8], is_tcp: bool) -> Option<Vec<u8>> {
-        if may_use_token(&request.question) {
-            return None;
-        }
-        let (mut live, rights) = (self.live.borrow_mut(), self.upstream.dns_rights());
-        if live.count(request, query, Instant::now()) || live.has_other_rights(rights) {
-            self.wanted.notify_one();
-        }
-        live.reply(request, is_tcp, rights, self.upstream.is_cut_off())
+        });
+        self.admission.count(request, result(&reply));
+        reply
     }
 
     /// Lets a server send the answers to repeated questions, and each one again when it changes.
     async fn follow(&self) {
         let mut gather = GATHER_MIN;
         loop {
-            let (questions, request) = self.live.borrow_mut().begin(self.upstream.dns_rights(), Instant::now());
+            let (questions, request) = self.store.borrow_mut().begin(&self.anonymous());
             let more = async {
                 // Queries that arrived before the last request may have signalled as well.
-                while !self.live.borrow().is_outdated(self.upstream.dns_rights(), Instant::now()) {
+                while !self.store.borrow().is_outdated(&self.anonymous()) {
                     // Nothing signals that a question is no longer asked.
                     drop(timeout(UNUSED_MAX, self.wanted.notified()).await);
                 }
@@ -277,7 +274,7 @@ impl Forwarder {
                     continue;
                 }
             };
-            self.live.borrow_mut().end(Instant::now());
+            self.store.borrow_mut().end(&self.anonymous());
             match ended {
                 Some(Err(FollowError::Refused(_))) => sleep(REFUSED).await,
                 ended => {
@@ -301,7 +298,8 @@ impl Forwarder {
 
     /// Receives the answers to these questions until the server ends.
     async fn receive(&self, questions: &[Query], request: Vec<u8>) -> Result<(), FollowError> {
-        let request = upstream::request(Method::POST, "/v1/internal/agent/answers", request)?;
+        let path = format!("/v1/internal/agent/answers?settings={}", self.overrides);
+        let request = upstream::request(Method::POST, &path, request)?;
         let upstream = self.upstream.watching();
         let response = self
             .on_runtime(async move { upstream.send(request).await })
@@ -314,23 +312,37 @@ impl Forwarder {
         while let Some(part) = body.frame().await {
             received.extend_from_slice(part?.data_ref().map_or(&[][..], |data| data));
             while let Some(frame) = take_frame(&mut received)? {
-                let mut live = self.live.borrow_mut();
+                let mut store = self.store.borrow_mut();
                 if !std::mem::replace(&mut has_limits, true) {
-                    live.limit(read_limits(&frame)?);
+                    store.limit(read_limits(&frame)?);
                     continue;
                 }
-                let (number, reply) = read_answer(&frame)?;
-                if let Some(question) = questions.get(number) {
-                    live.learn(question, reply);
+                let AnswerFrame { number, reply, source } = read_answer(&frame)?;
+                match (questions.get(number), source) {
+                    (Some(question), _) => store.learn(question, reply, source, &self.anonymous()),
+                    (None, Some(source)) => store.confirm(source, &self.anonymous()),
+                    (None, None) => {}
                 }
             }
         }
         Ok(())
     }
 
-    /// Returns a number that changes whenever the rights may have changed on which the reply depends.
-    fn rights(&self, question: &Query) -> u64 {
-        if may_use_token(question) { self.upstream.revoked().get() } else { self.upstream.dns_rights() }
+    /// Returns the present moment for a question.
+    fn moment(&self, question: &Query) -> Moment {
+        let moment = self.anonymous();
+        if may_use_token(question) { Moment { rights: self.upstream.revoked().get(), ..moment } } else { moment }
+    }
+
+    /// Returns the present moment for questions that only depend on the rights of clients without a token.
+    fn anonymous(&self) -> Moment {
+        let upstream = &self.upstream;
+        Moment {
+            now: Instant::now(),
+            reach: upstream.reach(),
+            silence: upstream.silence(),
+            rights: upstream.dns_rights(),
+        }
     }
 
     /// Carries out a request on the runtime of the connections. An `async fn` would store the large future of the request in the task of
@@ -341,9 +353,7 @@ impl Forwarder {
 }
 
 /// Returns the reply of a server. A query changes nothing, so it is sent again if its connection was lost.
-async fn forward(upstream: Upstream, query: Vec<u8>, is_tcp: bool) -> Option<Vec<u8>> {
-    let path = if is_tcp { "tcp" } else { "udp" };
-    let path = format!("/v1/internal/agent/dns?transport={path}");
+async fn forward(upstream: Upstream, path: String, query: Vec<u8>, rights: u64) -> Option<Forwarded> {
     let request = || upstream::request(Method::POST, &path, query.clone()).ok();
     let answered = timeout(REPLY_MAX, async {
         match upstream.ask(request()?).await {
@@ -352,7 +362,14 @@ async fn forward(upstream: Upstream, query: Vec<u8>, is_tcp: bool) -> Option<Vec
         }
     });
     let answer = answered.await.ok()??;
-    (answer.status() == StatusCode::OK).then(|| answer.into_body().to_vec())
+    if answer.status() != StatusCode::OK {
+        return None;
+    }
+    if answer.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == "application/dns-message") {
+        return Some(Forwarded { message: answer.body().to_vec(), source: None, rights });
+    }
+    let (source, message) = split_source(answer.body()).ok()?;
+    Some(Forwarded { message: message.to_vec(), source: Some(source), rights })
 }
 
 /// Returns the result for the metrics.

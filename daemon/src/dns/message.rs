@@ -1,5 +1,6 @@
 //! Parses queries, and writes as much of the answer as the client accepts.
 
+use super::config::UdpLimits;
 use super::records::{Entry, Owner, Record, Reply, Tail, Target, put_name};
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
@@ -7,7 +8,7 @@ use hickory_proto::rr::{DNSClass, RecordType};
 use rand::Rng;
 use rand::seq::SliceRandom as _;
 
-pub(super) const HEADER_BYTES: usize = 12;
+const HEADER_BYTES: usize = 12;
 /// The size of a message over UDP that every client accepts.
 const PLAIN_BYTES: usize = 512;
 /// The maximum size of any message.
@@ -57,6 +58,13 @@ pub(super) enum Transport {
         marks_truncated: bool,
     },
     Tcp,
+}
+
+impl Transport {
+    pub(super) fn udp(limits: &UdpLimits) -> Transport {
+        let UdpLimits { answers_max, bytes_max, marks_truncated, .. } = *limits;
+        Transport::Udp { answers_max, bytes_max, marks_truncated }
+    }
 }
 
 /// Parses a query.
@@ -110,7 +118,7 @@ fn refused(query: &[u8], code: ResponseCode) -> Unanswerable {
 
 /// Returns the bytes of the question, if there is exactly one. Its name cannot end with a pointer, because no other name precedes
 /// it.
-pub(super) fn question(query: &[u8]) -> Option<&[u8]> {
+fn question(query: &[u8]) -> Option<&[u8]> {
     let mut end = HEADER_BYTES;
     while let length @ 1..64 = *query.get(end)? {
         end += 1 + usize::from(length);
@@ -173,11 +181,6 @@ pub(super) fn write_ask_again(out: &mut Vec<u8>, request: &Request) {
 }
 
 impl Request {
-    /// Returns the largest reply over UDP that the client accepts, if it says so.
-    pub(super) fn bytes_max(&self) -> Option<u16> {
-        self.extension.as_ref().map(|extension| extension.bytes_max)
-    }
-
     /// Returns the maximum size and the maximum number of answers of the reply.
     fn room(&self, transport: Transport) -> (usize, usize) {
         match transport {

@@ -3,22 +3,23 @@
 //! `lookup` determines the content of an answer, as a pure function of the question and one version of the state. `message`
 //! determines how much of it fits into a reply. `resolver` connects the two. For the sockets of this node, which `udp` and `tcp` handle,
 //! `responder` caches answers until their service changes. One thread serves all their clients, so that DNS never uses more than one
-//! processor.
+//! processor. A second thread, in `for_agents`, answers the hosts without a server, whose own interface is `forwarder`.
 //!
 //! This module does not depend on the Raft protocol or on HTTP.
 
+mod answer_store;
 mod cache;
 mod config;
 mod followed;
+mod for_agents;
 pub mod forwarder;
-mod kept_replies;
-mod live_answers;
 mod lookup;
 mod message;
 mod names;
 mod records;
 mod resolver;
 mod responder;
+mod shared_answers;
 mod shared_replies;
 mod tcp;
 mod udp;
@@ -30,9 +31,10 @@ mod recording;
 #[cfg(test)]
 mod tests;
 
-pub use config::{DnsConfig, RecordRules, TcpLimits, UdpLimits};
-pub use followed::{follow, questions};
-pub use resolver::{NotShown, Protocol, Resolver};
+pub use config::{DnsConfig, DnsOverrides, RecordRules, TcpLimits, UdpLimits};
+pub use followed::questions;
+pub use for_agents::{AgentDns, AskingHost};
+pub use resolver::{NotShown, Protocol};
 
 use crate::acl::Access;
 use crate::metrics::DnsMetrics;
@@ -85,15 +87,18 @@ pub fn start(
     member: oneshot::Receiver<Consensus>,
     stop: CancellationToken,
 ) -> io::Result<impl Future<Output = ()> + Send> {
-    on_thread(async move || serve(parts, member, stop).await)
+    on_thread("dns", async move || serve(parts, member, stop).await)
 }
 
-/// Starts the DNS thread with this work. It has a runtime of its own, so that a query wakes no other thread. The returned future completes
+/// Starts a thread with this work. It has a runtime of its own, so that a query wakes no other thread. The returned future completes
 /// when the thread has ended.
-fn on_thread(work: impl AsyncFnOnce() + Send + 'static) -> io::Result<impl Future<Output = ()> + Send> {
+fn on_thread(
+    name: &'static str,
+    work: impl AsyncFnOnce() + Send + 'static,
+) -> io::Result<impl Future<Output = ()> + Send> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let (end, ended) = oneshot::channel::<()>();
-    thread::Builder::new().name("dns".to_owned()).spawn(move || {
+    thread::Builder::new().name(name.to_owned()).spawn(move || {
         LocalSet::new().block_on(&runtime, work());
         drop(end);
     })?;

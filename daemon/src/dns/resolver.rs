@@ -6,25 +6,31 @@ use super::lookup::{Lookup, topics};
 use super::message::{self, Transport, Unanswerable};
 use super::names::CatalogNames;
 use super::records::{Entry, Owner, Record, Reply};
-use super::zone::{NameCategory, Zone};
-use crate::acl::{Access, AccessError, Caller, Principal};
+use super::zone::{NameCategory, Subject, Zone};
+use crate::acl::{Access, AccessError, Caller, Guard, Principal};
 use crate::raft::{Consensus, Consistency, ReadError, ReadPermit};
 use crate::watch::Topic;
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::rdata::PTR;
-use hickory_proto::rr::{Name, RData};
+use hickory_proto::rr::{Name, RData, RecordType};
 use konsul_api::sync::lock;
-use konsul_state::View;
+use konsul_state::{Index, View};
 use std::sync::Mutex;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Answers queries by the rules of this node. The caller chooses the version of the state.
-pub struct Resolver {
+pub(super) struct Resolver {
     pub(super) config: DnsConfig,
     access: Access,
     /// `None`: the configuration has an invalid domain. Its validation refuses that.
     zone: Option<Zone>,
     names: Mutex<CatalogNames>,
+}
+
+/// The instances that a question is about.
+pub(super) struct Selection {
+    pub(super) service: String,
+    pub(super) tag: Option<String>,
 }
 
 /// The protocol over which a client sends its queries. Replies over UDP are limited.
@@ -45,7 +51,7 @@ pub enum NotShown {
 
 impl Resolver {
     /// Creates a resolver for clients without a token.
-    pub fn new(config: DnsConfig, access: Access) -> Resolver {
+    pub(super) fn new(config: DnsConfig, access: Access) -> Resolver {
         Resolver {
             zone: Zone::new(&config.domains, &config.datacenter),
             names: Mutex::new(CatalogNames::new(config.answers_reverse)),
@@ -55,7 +61,7 @@ impl Resolver {
     }
 
     /// Returns the permit to answer queries from the state of this node.
-    pub async fn permit(&self, consensus: &Consensus) -> Result<ReadPermit, NotShown> {
+    pub(super) async fn permit(&self, consensus: &Consensus) -> Result<ReadPermit, NotShown> {
         match consensus.permit(Consistency::Stale).await {
             Ok(_) if self.is_too_old(consensus) => Err(NotShown::Stale),
             permit => permit.map_err(NotShown::from),
@@ -66,35 +72,35 @@ impl Resolver {
         self.config.max_stale.is_some_and(|max| consensus.contact().since_heard.is_none_or(|since| since > max))
     }
 
-    /// Returns the reply to a query of a client on this host. Returns `None` if the message gets no reply.
-    pub fn resolve(
+    /// Returns the reply to a query of a client on this host, and the index of a state that has this answer: as far as it is known, the earliest one.
+    /// Returns `None` if the message gets no reply.
+    pub(super) fn resolve(
         &self,
         query: &[u8],
         protocol: Protocol,
         host: &str,
         view: &View,
-    ) -> Result<Option<Vec<u8>>, ReadError> {
+    ) -> Result<Option<(Vec<u8>, Index)>, ReadError> {
         let request = match message::read(query) {
             Ok(request) => request,
             Err(Unanswerable::Silent) => return Ok(None),
-            Err(Unanswerable::Refused(_, reply)) => return Ok(Some(reply)),
+            Err(Unanswerable::Refused(_, reply)) => return Ok(Some((reply, Index::ZERO))),
         };
         let reply = self.reply(&request.question, host, view)?;
         let mut out = Vec::new();
         message::write(&mut out, &request, &reply, &mut order(&reply), self.transport(protocol), &mut rand::rng());
-        Ok(Some(out))
+        let state = match self.selection(&request.question).filter(|_| reply.can_be_kept) {
+            Some(selection) => view.service_index(&selection.service),
+            None => view.applied(),
+        };
+        Ok(Some((out, state.map_err(|source| ReadError::State { source })?)))
     }
 
     /// Returns the limits for replies over this protocol.
     pub(super) fn transport(&self, protocol: Protocol) -> Transport {
-        let limits = &self.config.udp;
         match protocol {
             Protocol::Tcp => Transport::Tcp,
-            Protocol::Udp => Transport::Udp {
-                answers_max: limits.answers_max,
-                bytes_max: limits.bytes_max,
-                marks_truncated: limits.marks_truncated,
-            },
+            Protocol::Udp => Transport::udp(&self.config.udp),
         }
     }
 
@@ -110,18 +116,30 @@ impl Resolver {
         self.zone.as_ref().map_or_else(Vec::new, |zone| topics(zone, question.name(), question.query_type()))
     }
 
+    /// Returns the instances that a question is about, if it is about one service.
+    pub(super) fn selection(&self, question: &Query) -> Option<Selection> {
+        let NameCategory::Ours(domain) = self.place(question)? else { return None };
+        let Subject::Service { name, tag } = self.zone.as_ref()?.subject(question.name(), domain) else { return None };
+        let is_of_zone = matches!(question.query_type(), RecordType::SOA | RecordType::NS);
+        (!is_of_zone && !name.is_empty()).then_some(Selection { service: name, tag })
+    }
+
+    /// Returns what clients may see. Over DNS they never have a token.
+    pub(super) fn guard(&self, view: &View) -> Result<Guard, ReadError> {
+        self.access.guard(Caller::of(Principal::Anybody), view).map_err(|error| match error {
+            AccessError::State(source) => ReadError::State { source },
+            // Clients without a token always have the anonymous one.
+            AccessError::Unknown => ReadError::Stopping,
+        })
+    }
+
     /// Computes the reply for a client on this host.
     pub(super) fn reply(&self, question: &Query, host: &str, view: &View) -> Result<Reply, ReadError> {
         let (Some(zone), Some(place)) = (&self.zone, self.place(question)) else {
             return Ok(Reply::of_others(ResponseCode::ServFail));
         };
         let failed = |source| ReadError::State { source };
-        let guard = match self.access.guard(Caller::of(Principal::Anybody), view) {
-            Ok(guard) => guard,
-            Err(AccessError::State(source)) => return Err(failed(source)),
-            // Clients without a token always have the anonymous one.
-            Err(AccessError::Unknown) => return Err(ReadError::Stopping),
-        };
+        let guard = self.guard(view)?;
         match place {
             NameCategory::Foreign => Ok(Reply::of_others(ResponseCode::Refused)),
             NameCategory::Reverse(address) => {

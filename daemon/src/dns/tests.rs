@@ -1,13 +1,15 @@
 //! Answers questions from a catalog that the test fills, without sockets.
 
 use super::cache::order;
-use super::config::{DnsConfig, RecordRules, TcpLimits, UdpLimits};
+use super::config::{DnsConfig, DnsOverrides, RecordRules, TcpLimits, UdpLimits};
+use super::followed::encode_reply;
 use super::lookup::Lookup;
 use super::message::{self, Transport, Unanswerable};
 use super::names::CatalogNames;
 use super::recording::{Over, differences, line, many, query, registrations};
 use super::records::Reply;
 use super::resolver::{Protocol, Resolver};
+use super::shared_answers::{Content, SharedAnswers};
 use super::zone::{NameCategory, Zone};
 use crate::acl::{Access, Caller, Principal};
 use crate::clock::Clock;
@@ -19,8 +21,8 @@ use konsul_state::{
     ANONYMOUS, AclMode, AclPolicy, AclToken, AclWrite, CatalogWrite, Check, CheckStatus, Command, FormCluster, Index,
     Node, Outcome, PreparedQuery, PreparedQueryWrite, Registration, Service, Times, VERSION_OF_SESSIONS, stamp,
 };
-use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 use std::cell::{Cell, RefCell};
 use std::sync::Mutex;
@@ -441,23 +443,9 @@ fn no_bytes_stop_the_server() {
 #[test]
 fn a_resolver_answers_one_query_from_the_given_state() {
     let server = Server::new([json!({ "Node": "n1", "Address": "10.0.5.1" })]);
-    let per = std::time::Duration::from_secs(1);
-    let rate = RateConfig { times: 0, per, burst: std::num::NonZeroU32::MIN, exempt: Vec::new() };
-    let config = DnsConfig {
-        listen: Vec::new(),
-        is_listen_default: false,
-        domains: vec!["consul".to_owned()],
-        node: "n2".to_owned(),
-        answers_reverse: true,
-        datacenter: "dc1".to_owned(),
-        records: RecordRules::default(),
-        max_stale: None,
-        udp: UdpLimits { answers_max: 3, bytes_max: 8_192, marks_truncated: true, rate },
-        tcp: TcpLimits { connections_max: 1, connections_per_client_max: 1 },
-    };
-    let resolver = Resolver::new(config, Access::new("dc1", Clock::start()));
+    let resolver = Resolver::new(config(), Access::new("dc1", Clock::start()));
     let view = server.scratch.store().view().unwrap();
-    let asked = |bytes: &[u8]| resolver.resolve(bytes, Protocol::Udp, "n1", &view).unwrap();
+    let asked = |bytes: &[u8]| resolver.resolve(bytes, Protocol::Udp, "n1", &view).unwrap().map(|(reply, _)| reply);
     for (name, kind) in [("n1.node.consul", "A"), ("1.5.0.10.in-addr.arpa", "PTR")] {
         let reply = Message::from_vec(&asked(&query(name, kind, None)).unwrap()).unwrap();
         assert_eq!(reply.answers.len(), 1, "{name}");
@@ -472,5 +460,80 @@ fn a_resolver_answers_one_query_from_the_given_state() {
     ] {
         let question = message::read(&query(name, kind, None)).unwrap().question;
         assert_eq!(resolver.reply(&question, "n1", &view).unwrap().can_be_kept, expected, "{name}");
+    }
+}
+
+fn config() -> DnsConfig {
+    let per = std::time::Duration::from_secs(1);
+    let rate = RateConfig { times: 0, per, burst: std::num::NonZeroU32::MIN, exempt: Vec::new() };
+    DnsConfig {
+        listen: Vec::new(),
+        is_listen_default: false,
+        domains: vec!["consul".to_owned()],
+        node: "n2".to_owned(),
+        answers_reverse: true,
+        datacenter: "dc1".to_owned(),
+        records: RecordRules::default(),
+        max_stale: None,
+        udp: UdpLimits { answers_max: 3, bytes_max: 8_192, marks_truncated: true, rate },
+        tcp: TcpLimits { connections_max: 1, connections_per_client_max: 1 },
+        overrides: DnsOverrides::default(),
+    }
+}
+
+/// Returns the registration of an instance of `db` on a host of its own.
+fn shard(number: u32, tag: &str, check: &str, status: &str) -> Value {
+    json!({
+        "Node": format!("x{number}"),
+        "Address": format!("10.0.0.{number}"),
+        "Service": { "ID": "db", "Service": "db", "Tags": [tag] },
+        "Checks": [{ "CheckID": check, "Status": status, "ServiceID": "db" }],
+    })
+}
+
+#[test]
+fn a_followed_answer_is_computed_once_and_only_if_its_instances_have_changed() {
+    let server = Server::new((0..20).map(|number| shard(number, &format!("shard{number}"), "up", "passing")));
+    let resolver = Resolver::new(config(), Access::new("dc1", Clock::start()));
+    let mut shared = SharedAnswers::default();
+    let mut computed = || {
+        let view = server.scratch.store().view().unwrap();
+        for _host in 0..3 {
+            for number in 0..20 {
+                let request = message::read(&query(&format!("shard{number}.db.service.consul"), "A", None)).unwrap();
+                shared.answer(&resolver, &request.question, &view, view.applied().unwrap()).unwrap();
+            }
+        }
+        std::mem::take(&mut shared.computed)
+    };
+    assert_eq!(computed(), 20);
+    server.register(&shard(7, "shard7", "other", "passing"));
+    assert_eq!(computed(), 0, "the status of the instance is the same");
+    server.register(&shard(7, "shard7", "up", "critical"));
+    assert_eq!(computed(), 1);
+}
+
+#[test]
+fn a_shared_answer_is_the_one_that_its_host_would_get_alone() {
+    let server = Server::new([]);
+    let only_passing = DnsOverrides { only_passing: Some(true), service_ttl: Some(5), ..DnsOverrides::default() };
+    let configs = [config(), config().with(&DnsOverrides::decode(&only_passing.encode()).unwrap())];
+    let resolvers = configs.map(|config| Resolver::new(config, Access::new("dc1", Clock::start())));
+    let mut shared = SharedAnswers::default();
+    let random = &mut SmallRng::seed_from_u64(1);
+    for step in 0..60 {
+        let tag = ["blue", "Green", "light.green"][random.random_range(0..3)];
+        let status = ["passing", "warning", "critical"][random.random_range(0..3)];
+        server.register(&shard(random.random_range(0..3), tag, "up", status));
+        let view = server.scratch.store().view().unwrap();
+        for (resolver, name) in resolvers.iter().flat_map(|it| ["db", "blue.db", "green.db"].map(|name| (it, name))) {
+            let question = message::read(&query(&format!("{name}.service.consul"), "SRV", None)).unwrap().question;
+            let answer = shared.answer(resolver, &question, &view, view.applied().unwrap()).unwrap();
+            let Content::Encoded { reply, .. } = answer.content else { panic!("{name} is not followed") };
+            let alone = resolver.reply(&question, "n1", &view).unwrap();
+            // The serial number in an answer without records is the time.
+            let compared = if alone.entries.is_empty() { 6 } else { reply.len() };
+            assert_eq!(Some(&reply[..compared]), encode_reply(&alone).get(..compared), "step {step}: {name}");
+        }
     }
 }

@@ -7,7 +7,7 @@ use crate::cluster::audit::Audit;
 use crate::cluster::entry_requests::EntryHandle;
 use crate::cluster::identity::CertificateStatus;
 use crate::cluster::liveness::AgentLiveness;
-use crate::dns::Resolver;
+use crate::dns::AgentDns;
 use crate::http::limits::{HttpLimits, LiveLimits};
 use crate::http::proxy::pending::PendingChanges;
 use crate::issuer::Issuer;
@@ -131,7 +131,7 @@ pub struct Cluster {
     /// When each host with an agent was heard last.
     pub liveness: AgentLiveness,
     /// Answers DNS queries of hosts without a server.
-    pub resolver: Arc<Resolver>,
+    pub agent_dns: AgentDns,
     /// Accepts the request to join another cluster.
     pub lobby: EntryHandle,
 }

@@ -1,25 +1,24 @@
 //! Forwards requests of clients from a host without a server to a server.
 //!
 //! Nearly all of them are sent unchanged. Equal blocking queries share one request. Reads that may be stale get their last answer while it is
-//! kept current, and while no server answers.
+//! kept current, and if no server answers them.
 
 use crate::http::context::{AgentNode, ApiRequest, SharedAnswer};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::body::{self, Body};
 use crate::http::protocol::error::{ApiError, ApiResult};
-use crate::http::protocol::headers::{self, name, value};
+use crate::http::protocol::headers::name;
 use crate::http::protocol::query::ReadOptions;
 use crate::http::protocol::upload::{self, Limit, Upload};
 use crate::http::proxy::forwarded_read::{Digest, ForwardedRead};
-use crate::http::proxy::kept_answers::ANSWER_BYTES_MAX;
+use crate::http::proxy::kept_answers::{ANSWER_BYTES_MAX, Aged};
 use crate::http::proxy::relay::{FORWARDED_MAX, NoResponse, Relay, WHOLE_BYTES_MAX};
 use crate::http::proxy::shared_question::Place;
 use crate::http::route::{Errors, Method, Reads, Route};
 use crate::http::waiter::Waiter;
 use crate::raft::{Consistency, Contact, NotCommitted, ReadError};
-use crate::upstream;
-use bytes::Bytes;
-use hyper::header::{AGE, HeaderValue};
+use crate::upstream::{self, Reach};
+use hyper::header::HeaderValue;
 use hyper::{Request, Response, Uri};
 use konsul_api::time::millis;
 use std::time::{Duration, Instant};
@@ -33,19 +32,20 @@ const FOLLOWED: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/kv/", "/v1/sess
 pub(crate) async fn forward(agent: &AgentNode, route: &Route, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let began = Instant::now();
     let failed = |why| error(why, route.method, began.elapsed());
-    let read = Read::of(agent, route, request);
-    if agent.upstream.is_cut_off() {
-        let kept = read.as_ref().and_then(|read| read.kept(agent).filter(|kept| read.is_news(kept)));
-        if let Some(kept) = kept {
-            return Ok(kept);
-        }
-        // Programs wait, because the servers may only be restarted. Operators get the reason at once.
-        let is_of_operator = route.method == Method::Get && route.errors == Errors::Json;
-        if is_of_operator && !request.query.has("index") && agent.upstream.unconnected().is_some() {
-            return Err(failed(NoResponse::NoServer));
-        }
-    } else if let Some(current) = read.as_ref().and_then(|read| read.current(agent)) {
-        return Ok(current);
+    let reach = agent.upstream.reach();
+    let read = Read::of(agent, route, request, reach);
+    let known = read.as_ref().and_then(|read| match reach {
+        Reach::Leader => read.current(agent),
+        Reach::NoLeader => None,
+        Reach::Starting | Reach::NoServer => read.news(agent),
+    });
+    if let Some(known) = known {
+        return Ok(known);
+    }
+    // Programs wait, because the servers may only be restarted. Operators get the reason at once.
+    let is_of_operator = route.method == Method::Get && route.errors == Errors::Json && !request.query.has("index");
+    if is_of_operator && reach != Reach::Leader && agent.upstream.unconnected().is_some() {
+        return Err(failed(NoResponse::NoServer));
     }
     let Some(read) = read else {
         // Another server may have to get the request. A client that sends slowly takes no place meanwhile.
@@ -57,18 +57,24 @@ pub(crate) async fn forward(agent: &AgentNode, route: &Route, request: &ApiReque
         Waits::Shared => shared(agent, &read).await,
         Waits::Alone => agent.relay.clone().watch(read.forwarded.clone(), read.kept_as).await,
         Waits::No => {
-            let request = unchanged(route.method, request, body);
+            let request = if reach == Reach::NoLeader {
+                read.forwarded.request()
+            } else {
+                unchanged(route.method, request, body)
+            };
             let answer = agent.relay.send(request, ANSWER_BYTES_MAX, read.kept_as).await;
-            if can_be_followed(route, read.request) {
+            if reach != Reach::NoLeader && can_be_followed(route, read.request) {
                 read.follow(agent);
             }
             answer
         }
     };
-    answered.or_else(|why| {
-        let kept = if why == NoResponse::Full { None } else { read.kept(agent) };
-        kept.ok_or_else(|| failed(why))
-    })
+    match answered {
+        Ok(error) if error.status().is_server_error() => Ok(read.news(agent).unwrap_or(error)),
+        Ok(answer) => Ok(answer),
+        Err(NoResponse::Full) => Err(failed(NoResponse::Full)),
+        Err(why) => read.kept(agent).ok_or_else(|| failed(why)),
+    }
 }
 
 /// Returns the request as the client sent it.
@@ -134,39 +140,48 @@ struct Read<'r> {
 
 impl<'r> Read<'r> {
     /// Returns `None` for a request that does not wait, and whose answer is not kept.
-    fn of(agent: &AgentNode, route: &Route, request: &'r ApiRequest<'r>) -> Option<Read<'r>> {
+    fn of(agent: &AgentNode, route: &Route, request: &'r ApiRequest<'r>, reach: Reach) -> Option<Read<'r>> {
         if route.method != Method::Get || route.reads != Reads::Blocking {
             return None;
         }
         // Servers refuse invalid parameters.
         let options = request.query.read_options(request.headers).ok()?;
-        let waits = match consistency(agent, options, Duration::ZERO) {
+        let waits = match consistency(agent, request, options, Duration::ZERO) {
             _ if options.seen.is_none() => Waits::No,
             Consistency::Strong => Waits::Alone,
             Consistency::Leader | Consistency::Stale => Waits::Shared,
         };
-        let is_kept = accepts(agent, request, options, Duration::ZERO);
+        let is_kept = consistency(agent, request, options, Duration::ZERO) == Consistency::Stale;
         if waits == Waits::No && !is_kept {
             return None;
         }
         let forwarded = ForwardedRead::of(request.uri, request.headers);
         let kept_as = is_kept.then(|| forwarded.at_once().digest());
-        Some(Read { request, options, forwarded, waits, kept_as })
+        // The server does not know that `?cached` or the default of this host accept stale data.
+        let stale = if is_kept && reach == Reach::NoLeader { forwarded.stale() } else { None };
+        Some(Read { request, options, forwarded: stale.unwrap_or(forwarded), waits, kept_as })
     }
 
     /// Returns the last answer of a server, if the client accepts its age.
     fn kept(&self, agent: &AgentNode) -> Option<Response<Body>> {
-        let (answer, age) = agent.relay.kept.find(&self.kept_as?, agent.upstream.revoked(), Instant::now())?;
-        accepts(agent, self.request, self.options, age).then(|| aged(answer, age, without_leader(age)))
+        self.accepted(agent, agent.relay.kept.find(&self.kept_as?, agent.upstream.revoked(), Instant::now())?)
     }
 
-    /// Returns the answer that this host keeps current, if the client accepts its age. Servers report each change, so the answer is as old as
-    /// the last sign of life of a server.
+    /// Returns the same, unless the client knows this answer. If it waits for a change, it would ask again at once.
+    fn news(&self, agent: &AgentNode) -> Option<Response<Body>> {
+        let seen = self.options.seen.map(HeaderValue::from);
+        self.kept(agent).filter(|kept| seen.is_none() || kept.headers().get(name::INDEX) != seen.as_ref())
+    }
+
+    /// Returns the answer that this host keeps current, if the client accepts its age.
     fn current(&self, agent: &AgentNode) -> Option<Response<Body>> {
         let read = self.kept_as.filter(|_| self.waits == Waits::No)?;
-        let age = agent.upstream.silence().filter(|age| accepts(agent, self.request, self.options, *age))?;
-        let answer = agent.relay.kept.current(&read, agent.upstream.revoked(), Instant::now())?;
-        Some(aged(answer, age, Contact { known_leader: true, ..without_leader(age) }))
+        let upstream = &agent.upstream;
+        self.accepted(agent, agent.relay.kept.current(&read, upstream.revoked(), upstream.silence(), Instant::now())?)
+    }
+
+    fn accepted(&self, agent: &AgentNode, kept: Aged) -> Option<Response<Body>> {
+        (consistency(agent, self.request, self.options, kept.age) == Consistency::Stale).then(|| kept.into_response())
     }
 
     /// Begins to keep the answer current if clients repeat this read.
@@ -177,12 +192,6 @@ impl<'r> Read<'r> {
             agent.relay.tasks.spawn(agent.stop.clone().run_until_cancelled_owned(following));
         }
     }
-
-    /// Returns whether the client does not know this answer yet. If it waits for a change, it would otherwise ask again at once.
-    fn is_news(&self, answer: &Response<Body>) -> bool {
-        let index = answer.headers().get(name::INDEX);
-        self.options.seen.is_none_or(|seen| index != Some(&HeaderValue::from(seen)))
-    }
 }
 
 /// Returns whether a blocking query reports each change of the answer. On other routes, answers also depend on the time or are in random order.
@@ -191,30 +200,10 @@ fn can_be_followed(route: &Route, request: &ApiRequest<'_>) -> bool {
     FOLLOWED.iter().any(|family| route.template().starts_with(family)) && !request.query.has("near")
 }
 
-/// Returns a kept answer with its age.
-fn aged(answer: Response<Bytes>, age: Duration, contact: Contact) -> Response<Body> {
-    let mut response = answer.map(Body::Whole);
-    let meta = response.headers_mut();
-    headers::contact_meta(meta, contact);
-    meta.insert(AGE, HeaderValue::from(age.as_secs()));
-    if let Some(cache) = meta.get_mut(name::CACHE) {
-        *cache = value::HIT;
-    }
-    response
-}
-
-/// Returns whether a client accepts a kept answer of this age.
-fn accepts(agent: &AgentNode, request: &ApiRequest<'_>, options: ReadOptions, age: Duration) -> bool {
-    request.query.has("cached") || consistency(agent, options, age) == Consistency::Stale
-}
-
-/// Returns the consistency that a client asks for, if this host last heard of the leader's state at this time.
-fn consistency(agent: &AgentNode, options: ReadOptions, since_heard: Duration) -> Consistency {
-    options.consistency(agent.host.config.default_consistency, || without_leader(since_heard))
-}
-
-fn without_leader(since_heard: Duration) -> Contact {
-    Contact { known_leader: false, is_leader: false, since_heard: Some(since_heard) }
+/// Returns the consistency that a client asks for, if the data of this host has this age.
+fn consistency(agent: &AgentNode, request: &ApiRequest<'_>, options: ReadOptions, age: Duration) -> Consistency {
+    let default = if request.query.has("cached") { Consistency::Stale } else { agent.host.config.default_consistency };
+    options.consistency(default, || Contact { known_leader: false, is_leader: false, since_heard: Some(age) })
 }
 
 /// Sends a read for several clients. A long answer is not shared.

@@ -26,7 +26,7 @@ use crate::storage;
 use crate::systemd::{Description, Latch, Supervisor};
 use crate::telemetry::{chain, events};
 use crate::tls::{AgentTls, warn_if_exposed};
-use crate::upstream::Upstream;
+use crate::upstream::{Reach, Upstream};
 use konsul_api::catalog::VERSION;
 use std::fs::File;
 use std::sync::Arc;
@@ -37,9 +37,6 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-/// After this time without an answer, the status of the service says so.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The service manager waits this long for a server that answers.
 const START_MAX: Duration = Duration::from_secs(10);
@@ -247,6 +244,7 @@ impl Membership {
         let identity = search.identity.clone();
         let data_dir = search.data_dir.clone();
         let upstream = search.upstream.clone();
+        tasks.spawn(stop.clone().run_until_cancelled_owned(upstream.clone().seek_leader()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
             search.run(requests).await;
             moved.send_replace(Some(RunningAgent::moved));
@@ -290,10 +288,14 @@ async fn report_ready(catalog: Arc<RemoteCatalog>, connected: Latch) {
 
 /// Describes this host in one line for users.
 fn status(upstream: &Upstream, pending: &PendingChanges) -> String {
-    let server = match upstream.silence() {
-        None => "no server has answered yet".to_owned(),
-        Some(silence) if silence > SILENCE_MAX => format!("no server has answered for {} s", silence.as_secs()),
-        Some(_) => format!("uses the server {}", upstream.server().unwrap_or_default()),
+    let used = upstream.server().unwrap_or_default();
+    let server = match upstream.reach() {
+        Reach::Starting => "no server has answered yet".to_owned(),
+        Reach::Leader => format!("uses the server {used}"),
+        Reach::NoLeader => format!("uses the server {used}, which has no leader"),
+        Reach::NoServer => {
+            format!("no server with a leader has answered for {} s", upstream.silence().unwrap_or_default().as_secs())
+        }
     };
     std::iter::once(server).chain(pending.described()).collect::<Vec<_>>().join("; ")
 }

@@ -8,13 +8,13 @@ use crate::clock::Clock;
 use crate::cluster::agent_entry::AgentIdentity;
 use crate::raft::NotCommitted;
 use crate::telemetry::chain;
-use crate::upstream::{self, Upstream, UpstreamError};
+use crate::upstream::{self, Upstream, UpstreamError, lacks_leader};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hyper::header::HeaderMap;
 use hyper::http::uri::InvalidUri;
 use hyper::{Method, Response, StatusCode};
-use konsul_api::headers::{INDEX, MISSING};
+use konsul_api::headers::{INDEX, KNOWN_LEADER, MISSING};
 use konsul_api::text::{from_hex, hex};
 use konsul_api::time::millis;
 use konsul_state::{CatalogWrite, DecodeError, HostRows, Index, NotApplied, Proposal as _};
@@ -42,8 +42,6 @@ const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Silence of all servers that is logged. Changing the server usually takes less time, and is no event.
 const OUTAGE_MIN: Duration = Duration::from_secs(10);
-/// The text of a server without a leader.
-const NO_LEADER: &str = "No cluster leader";
 
 /// The rows of this host, as a server has sent them last.
 pub struct RemoteCatalog {
@@ -137,7 +135,11 @@ impl RemoteCatalog {
         loop {
             let error = match self.poll().await {
                 Ok(headers) => {
-                    self.upstream.confirm();
+                    if headers.get(KNOWN_LEADER).is_some_and(|known| known == "false") {
+                        self.upstream.answered();
+                    } else {
+                        self.upstream.confirm();
+                    }
                     self.learn(&headers, &mut identity, data_dir);
                     if std::mem::take(&mut is_reported) {
                         tracing::info!("a server answers this host again");
@@ -396,7 +398,7 @@ fn refused(answer: &Response<Bytes>, waited: Duration) -> CatalogError {
     match (answer.status(), text(answer)) {
         (StatusCode::GATEWAY_TIMEOUT, _) => outcome_unknown(waited),
         (StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS, _) => no_leader(waited),
-        (_, text) if text == NO_LEADER => no_leader(waited),
+        _ if lacks_leader(answer) => no_leader(waited),
         (StatusCode::FORBIDDEN, text) => {
             let missing = answer.headers().get(MISSING).and_then(|right| right.to_str().ok()).map(str::to_owned);
             CatalogError::Denied { text, missing }
@@ -430,7 +432,7 @@ mod tests {
             |status, body| !matches!(refused(&answer(status, body), Duration::ZERO), CatalogError::Failed(_));
         assert!(is_final(StatusCode::CONFLICT, "the check has too many bytes"));
         assert!(is_final(StatusCode::FORBIDDEN, "not your row"));
-        assert!(!is_final(StatusCode::INTERNAL_SERVER_ERROR, NO_LEADER));
+        assert!(!is_final(StatusCode::INTERNAL_SERVER_ERROR, "No cluster leader"));
         assert!(!is_final(StatusCode::GATEWAY_TIMEOUT, "outcome unknown"));
         assert!(!is_final(StatusCode::SERVICE_UNAVAILABLE, "stopping"));
     }

@@ -24,7 +24,7 @@ use crate::cluster::liveness::AgentLiveness;
 use crate::cluster::local;
 use crate::cluster::token::Token;
 use crate::config::Config;
-use crate::dns::{self, Resolver};
+use crate::dns::{self, AgentDns};
 use crate::http::{self, Cluster, Joined, Listeners, LiveLimits, WaitingNode};
 use crate::issuer::Issuer;
 use crate::metrics::Metrics;
@@ -344,7 +344,9 @@ impl Member {
         let certificates = CertificateStatus { tls, authority, brought, join_setup, pool: pool.clone(), clock };
         let catalog = Arc::new(Replicated(consensus.clone()));
         let (agent, checks) = build::agent(&config, catalog, &metrics, &files.reload);
-        let resolver = Arc::new(Resolver::new(config.dns.clone(), access.clone()));
+        let started = AgentDns::start(config.dns.clone(), access.clone(), consensus.clone(), stop_peers.clone());
+        let (agent_dns, answering) = started.map_err(|source| NodeError::Dns { source })?;
+        tasks.spawn(answering);
         let cluster = Cluster {
             consensus: consensus.clone(),
             access,
@@ -352,7 +354,7 @@ impl Member {
             issuer,
             certificates,
             liveness,
-            resolver,
+            agent_dns,
             lobby: lobby.clone(),
         };
         let requests = opening::Http { begin, agent, cluster, threads, stop: http.stop.clone() };

@@ -3,7 +3,8 @@
 //! The host sends an empty line, which HTTP allows between two requests, and the server confirms it with status 102. This takes far less
 //! time than another request.
 
-use super::{Body, SILENCE_MAX, since_boot};
+use super::reach::SILENCE_MAX;
+use super::{Body, since_boot};
 use hyper::Request;
 use hyper::client::conn::http1::SendRequest;
 use hyper::ext::on_informational;

@@ -1,11 +1,14 @@
 //! The connections of a host without a server to the servers of its cluster: HTTP/1.1 over TLS.
 //!
-//! All requests use the same server until it does not answer any more, and then the next one. This module does not depend on the meaning of
-//! the requests.
+//! All requests use the same server until it does not answer any more, or until another one has a leader and it has none. Apart from that,
+//! this module does not depend on the meaning of the requests.
 
 mod connection;
+mod freshness;
 mod last_answers;
+mod leader_search;
 mod nearness;
+mod reach;
 mod servers;
 mod watches;
 
@@ -13,6 +16,7 @@ use crate::telemetry::chain;
 use crate::tls::AgentTls;
 use bytes::Bytes;
 use connection::{Connection, Line, Purpose};
+pub use freshness::Freshness;
 use http_body_util::{BodyExt as _, Either, Full};
 use hyper::body::{Body as _, Incoming};
 use hyper::client::conn::http1;
@@ -23,10 +27,13 @@ use hyper_util::rt::TokioIo;
 use konsul_api::sync::lock;
 use konsul_state::Index;
 pub use last_answers::LastAnswers;
+pub use leader_search::lacks_leader;
+use reach::Heard;
+pub use reach::Reach;
 use rustix::net::sockopt;
 use rustix::time::{ClockId, clock_gettime};
 use servers::Servers;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -54,8 +61,6 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(250);
 /// How often a request is sent that servers have not processed.
 const TRIES_MAX: usize = 4;
-/// If no server has answered this host for longer than this, it is cut off.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Connections that are kept for later requests.
 const KEPT_MAX: usize = 32;
 /// A connection that no request has used for this time is closed, because each one takes a place and memory on the server.
@@ -97,6 +102,10 @@ struct Shared {
     watches_connecting: Semaphore,
     /// Set as soon as a server has confirmed that this host is no copy of another one.
     no_copy: OnceCell<()>,
+    /// Signals that the server in use has no leader.
+    leader_lost: Notify,
+    /// Signals that this host has changed to a server that has one.
+    leader_found: Notify,
 }
 
 struct Pool {
@@ -108,8 +117,8 @@ struct Pool {
     /// For each server: cancelled when it is given up, which ends its connections.
     given_up: HashMap<String, CancellationToken>,
     watches: Watches,
-    /// When a server last answered, in the time of [`since_boot`].
-    confirmed: Option<Duration>,
+    /// When servers last answered, in the time of [`since_boot`].
+    heard: Heard,
     /// The index of the newest change that took rights from clients, as far as servers have reported it.
     revoked: Index,
     /// Identifies the rights of clients without a token; `None`: the server does not report them.
@@ -126,9 +135,9 @@ impl Pool {
         Some(self.kept.remove(at).0)
     }
 
-    /// Records that a server answers, and closes the idle connections.
+    /// Records that a server with a leader answers, and closes the idle connections.
     fn confirm(&mut self, now: Duration) {
-        self.confirmed = Some(now);
+        self.heard.with_leader = Some(now);
         self.is_unconnected = false;
         self.kept.retain(|(_, used)| now.saturating_sub(*used) < IDLE_MAX);
     }
@@ -138,6 +147,18 @@ impl Pool {
             self.kept.clear();
             self.watches.move_on();
         }
+    }
+
+    /// Uses one of these servers. Returns whether the server in use has changed.
+    fn prefer(&mut self, servers: &BTreeSet<String>) -> bool {
+        let before = self.servers.current().map(str::to_owned);
+        self.servers.prefer(servers);
+        let has_changed = self.servers.current() != before.as_deref();
+        if has_changed {
+            self.kept.clear();
+            self.watches.move_on();
+        }
+        has_changed
     }
 
     /// Leaves a server that does not answer any more, and closes its connections, so that their requests can be sent to another one.
@@ -158,7 +179,7 @@ impl Upstream {
             kept: Vec::new(),
             given_up: HashMap::new(),
             watches: Watches::default(),
-            confirmed: None,
+            heard: Heard::default(),
             revoked: Index::ZERO,
             dns_rights: None,
             is_unconnected: false,
@@ -173,6 +194,8 @@ impl Upstream {
             connecting,
             watches_connecting,
             no_copy: OnceCell::new(),
+            leader_lost: Notify::new(),
+            leader_found: Notify::new(),
         };
         Upstream { shared: Arc::new(shared), hold: Duration::ZERO, is_watching: false }
     }
@@ -260,19 +283,29 @@ impl Upstream {
         pool.dns_rights.unwrap_or_else(|| pool.revoked.get())
     }
 
-    /// Records that a server answers this host.
+    /// Records that a server answers that has a leader.
     pub fn confirm(&self) {
         self.pool().confirm(since_boot());
     }
 
-    /// Returns the time since a server last answered; `None`: none has answered since the start.
-    pub fn silence(&self) -> Option<Duration> {
-        self.pool().confirmed.map(|at| since_boot().saturating_sub(at))
+    /// Records that a server answers that has not shown a leader.
+    pub fn answered(&self) {
+        self.pool().heard.without_leader = Some(since_boot());
     }
 
-    /// Returns whether the last known answers are better than waiting for a server.
+    /// Returns the time since a server with a leader last answered; `None`: none has since the start.
+    pub fn silence(&self) -> Option<Duration> {
+        self.pool().heard.with_leader.map(|at| since_boot().saturating_sub(at))
+    }
+
+    /// Returns what this host reaches of its cluster.
+    pub fn reach(&self) -> Reach {
+        self.pool().heard.reach(since_boot())
+    }
+
+    /// Returns whether this host reaches no server that has a leader.
     pub fn is_cut_off(&self) -> bool {
-        self.silence().is_none_or(|silence| silence > SILENCE_MAX)
+        self.reach() != Reach::Leader
     }
 
     /// Returns the addresses of the servers if the last attempt to connect failed at all of them.
@@ -290,7 +323,7 @@ impl Upstream {
     /// Sends a request that is answered when something has changed, however long that takes. Does not wait for other requests.
     ///
     /// Returns `None` if the server is silent, or if this host uses another one by now, whose silence it would not notice otherwise. Leaves a
-    /// server that is silent or fails.
+    /// server that is silent or fails, but not one that only lacks a leader.
     pub async fn ask_for_change(&self, mut request: Request<Body>) -> Option<Result<Response<Bytes>, UpstreamError>> {
         let (server, mut connection) = match self.connection(Purpose::Heartbeats).await {
             Ok(found) => found,
@@ -315,9 +348,14 @@ impl Upstream {
             () = silent => None,
             answer = answered => Some(answer),
             () = moved.notified() => return None,
+            () = self.shared.leader_found.notified() => return None,
         };
         match &answer {
             Some(Ok(response)) if response.status().is_success() => {}
+            Some(Ok(response)) if lacks_leader(response) => {
+                self.answered();
+                self.shared.leader_lost.notify_waiters();
+            }
             Some(Ok(_) | Err(_)) => self.pass_over(&server),
             None => self.pool().give_up(&server),
         }

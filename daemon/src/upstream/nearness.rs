@@ -19,7 +19,9 @@ impl Upstream {
             let servers = self.pool().servers.all();
             if servers.len() > 1 {
                 let times = join_all(servers.into_iter().map(|server| self.measured(server))).await;
-                self.prefer(&near(times));
+                if self.pool().prefer(&near(times)) {
+                    tracing::info!(server = self.server(), "using a server that is nearer");
+                }
             }
             let used = self.server();
             for _ in 0..LOOKS_MAX {
@@ -36,17 +38,6 @@ impl Upstream {
         let connected = timeout(CONNECT_MAX, self.connect(&server, Purpose::Others)).await;
         let time = connected.is_ok_and(|connected| connected.is_ok()).then(|| began.elapsed());
         (server, time)
-    }
-
-    fn prefer(&self, near: &BTreeSet<String>) {
-        let mut pool = self.pool();
-        let before = pool.servers.current().map(str::to_owned);
-        pool.servers.prefer(near);
-        if pool.servers.current() != before.as_deref() {
-            tracing::info!(server = pool.servers.current(), "using a server that is nearer");
-            pool.kept.clear();
-            pool.watches.move_on();
-        }
     }
 }
 

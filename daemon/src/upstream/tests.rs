@@ -89,6 +89,25 @@ async fn a_server_that_fails_after_this_host_has_left_it_does_not_affect_the_nex
 }
 
 #[tokio::test]
+async fn a_host_stays_with_a_server_that_only_lacks_a_leader() {
+    let upstream = upstream(&TaskTracker::new());
+    let mut heartbeats = exchange(&upstream, Purpose::Heartbeats).await;
+    upstream.add_servers(vec![NEXT.to_owned()]);
+    let watches = upstream.pool().watches.ended.clone();
+    let refuses = async {
+        assert_ne!(heartbeats.read(&mut [0; 1_024]).await.unwrap(), 0);
+        let response = b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 17\r\n\r\nNo cluster leader";
+        heartbeats.write_all(response).await.unwrap();
+    };
+    let asked = upstream.ask_for_change(request(Method::GET, "/", Bytes::new()).unwrap());
+    let (answer, ()) = tokio::join!(asked, refuses);
+    assert!(lacks_leader(&answer.unwrap().unwrap()));
+    assert_eq!(upstream.server().as_deref(), Some(SERVER));
+    assert!(!watches.is_cancelled());
+    assert!(upstream.pool().heard.without_leader.is_some() && upstream.is_cut_off());
+}
+
+#[tokio::test]
 async fn heartbeats_follow_this_host_to_the_next_server() {
     let upstream = upstream(&TaskTracker::new());
     let mut heartbeats = exchange(&upstream, Purpose::Heartbeats).await;

@@ -1,6 +1,6 @@
 //! DNS on hosts without a server, which answer repeated queries themselves.
 
-use crate::support::agents::{NAME, addresses, agents, register, wait_addresses};
+use crate::support::agents::{NAME, addresses, agents, join, register, servers, token_of, wait_addresses};
 use crate::support::wait::so;
 use crate::support::{Node, wait_until};
 use serde_json::json;
@@ -47,4 +47,20 @@ fn an_agent_answers_repeated_queries_itself_and_follows_each_change() {
         so(found == ["10.7.7.8", "10.7.7.9"], format!("{found:?}"))
     });
     wait_alone(agent, server);
+}
+
+#[test]
+fn the_dns_settings_of_an_agent_apply_to_its_clients() {
+    let cluster = servers(1, 1);
+    let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
+    agent.replace_in_config("[dns]\n", "[dns]\nalt_domain = \"corp\"\nonly_passing = true\n");
+    join(agent, &token_of(server));
+    for (address, status) in [("10.7.7.7", "passing"), ("10.7.7.8", "warning")] {
+        let check = json!({ "TTL": "1h", "Status": status });
+        register(agent, &json!({ "ID": status, "Name": "web", "Address": address, "Check": check }));
+    }
+    // First from a forwarded query, then from the followed answer.
+    assert_eq!(addresses(agent, "web.service.corp."), Ok(vec!["10.7.7.7".to_owned()]));
+    wait_alone(agent, server);
+    assert_eq!(addresses(agent, NAME), Ok(vec!["10.7.7.7".to_owned()]));
 }

@@ -1,10 +1,9 @@
 //! Changes of the services and checks of an agent while no server answers.
 
-use crate::support::agents::wait_ready;
-use crate::support::agents::{agents, register};
+use crate::support::agents::{agents, join, register, token_of, wait_ready};
 use crate::support::ask;
 use crate::support::wait::so;
-use crate::support::{konsulctl, wait_until};
+use crate::support::{Node, Options, Timing, entered, konsulctl, net, skip, wait_until};
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -106,4 +105,29 @@ fn an_agent_that_reaches_no_server_reports_it_at_once_and_names_its_servers() {
     assert!(status.status.code() == Some(10) && why.contains(&expected), "{why}");
     let advice = String::from_utf8(konsulctl::run(agent, "doctor").stdout).unwrap();
     assert!(advice.contains("port 8300 of the servers") && !advice.contains("KONSUL_HTTP_TOKEN"), "{advice}");
+}
+
+#[test]
+fn an_agent_changes_to_a_server_that_has_a_leader() {
+    if let Some(why) = net::missing() {
+        return skip(&why);
+    }
+    let cluster = entered(Options { nodes: 3, spare: 1, net: true, timing: Timing::Lan, ..Options::default() });
+    let agent = &cluster.spare[0];
+    join(agent, &token_of(&cluster.nodes[0]));
+    let used = || {
+        let health: Value = agent.get("/health/ready").unwrap().json();
+        let is_used = |server: &Node| health["server"] == format!("{}:8300", server.http.ip());
+        cluster.nodes.iter().position(is_used).unwrap()
+    };
+    let first = used();
+    // The network counts its hosts from 1.
+    let own = first + 1;
+    let others = (1..=3).filter(|other| *other != own);
+    cluster.net().cut(&others.flat_map(|other| [(own, other), (other, own)]).collect::<Vec<_>>());
+    wait_until("the agent has left its server, and writes", || {
+        so(used() != first, "it uses the same one")?;
+        let reply = agent.client().put("a", "", b"1").map_err(|error| error.to_string())?;
+        so(reply.is_true(), reply.to_string())
+    });
 }

@@ -2,9 +2,11 @@
 
 use super::super::listen::exclude_each_other;
 use super::super::settings::Origin;
+use super::super::value::Setting;
 use super::{Check, Typed, keys};
-use crate::dns::{DnsConfig, RecordRules, TcpLimits, UdpLimits};
+use crate::dns::{DnsConfig, DnsOverrides, RecordRules, TcpLimits, UdpLimits};
 use crate::http::HttpConfig;
+use konsul_api::time::millis;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -49,7 +51,30 @@ impl Check<'_> {
                 connections_max: self.get(&keys::DNS_TCP_CONNECTIONS_MAX),
                 connections_per_client_max: self.get(&keys::DNS_TCP_CONNECTIONS_PER_CLIENT_MAX),
             },
+            overrides: self.overrides(),
         }
+    }
+
+    fn overrides(&self) -> DnsOverrides {
+        let seconds = |key| self.if_set(key).map(|_| self.seconds(key));
+        DnsOverrides {
+            domain: self.if_set(&keys::DNS_DOMAIN),
+            alt_domain: self.if_set(&keys::DNS_ALT_DOMAIN),
+            answers_reverse: self.if_set(&keys::DNS_REVERSE),
+            node_ttl: seconds(&keys::DNS_NODE_TTL),
+            service_ttl: seconds(&keys::DNS_SERVICE_TTL),
+            soa_minimum: seconds(&keys::DNS_SOA_MINIMUM),
+            only_passing: self.if_set(&keys::DNS_ONLY_PASSING),
+            max_stale_ms: self.if_set(&keys::DNS_MAX_STALE).map(millis),
+            udp_answers_max: self.if_set(&keys::DNS_UDP_ANSWERS_MAX),
+            udp_bytes_max: self.if_set(&keys::DNS_UDP_BYTES_MAX),
+            marks_truncated: self.if_set(&keys::DNS_MARK_TRUNCATED),
+        }
+    }
+
+    /// Returns the value of a key, unless it is the default because nothing sets it.
+    fn if_set<T: Setting>(&self, key: &Typed<T>) -> Option<T> {
+        (self.settings.origin(key) != Origin::Default).then(|| self.get(key))
     }
 
     /// Returns a duration in whole seconds, the unit of DNS records.

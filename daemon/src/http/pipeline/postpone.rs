@@ -15,7 +15,7 @@ use crate::http::rights;
 use crate::http::routes::agent::change;
 use crate::http::servers::HostChange;
 use crate::telemetry::chain;
-use crate::upstream;
+use crate::upstream::{self, Reach};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::header::{HeaderMap, HeaderValue};
@@ -25,8 +25,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// If no server has answered this host for longer than this, changes are stored at once.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Pause between two attempts to find a server.
 const PAUSE: Duration = Duration::from_secs(1);
 /// A running check learns of a report within this time, which does not include writing it to the catalog.
@@ -38,7 +36,7 @@ pub(super) async fn answer(agent: &AgentNode, request: &ApiRequest<'_>, body: Up
     // Older changes of the same service come first.
     let others_wait = !agent.pending.is_empty();
     let now = || change::make(agent.of_agent(), request, &changes);
-    let answered = if !others_wait && !is_cut_off(agent) && agent.upstream.no_copy().initialized() {
+    let answered = if !others_wait && expects_leader(agent) && agent.upstream.no_copy().initialized() {
         Some(now().await)
     } else if let [Change::Report { .. }] = changes[..] {
         // Otherwise the time limit of a running check would expire during the outage.
@@ -68,9 +66,12 @@ pub(super) async fn answer(agent: &AgentNode, request: &ApiRequest<'_>, body: Up
     Ok(response)
 }
 
-/// Returns whether no server has answered for so long that a change need not wait for one.
-fn is_cut_off(agent: &AgentNode) -> bool {
-    agent.upstream.silence().is_some_and(|silence| silence > SILENCE_MAX)
+/// Returns whether it is worth waiting for a server that can make a change.
+fn expects_leader(agent: &AgentNode) -> bool {
+    match agent.upstream.reach() {
+        Reach::Starting | Reach::Leader => true,
+        Reach::NoLeader | Reach::NoServer => false,
+    }
 }
 
 /// Makes the changes that wait, whenever a server answers, until this future is dropped.
@@ -78,7 +79,7 @@ pub(crate) async fn make_pending(agent: &AgentNode) {
     loop {
         let mut changes = agent.pending.first().await;
         let count = changes.len();
-        if is_cut_off(agent) && !finds_server(agent).await {
+        if !expects_leader(agent) && !finds_server(agent).await {
             changes.clear();
         } else {
             let are_settled = join_all(changes.iter().map(|change| settle(agent, change))).await;

@@ -43,8 +43,17 @@ impl ForwardedRead {
 
     /// Returns the read that waits for the answer after the one with this index. `self` must not wait. `None`: it would be too long.
     pub(crate) fn next(&self, seen: NonZeroU64) -> Option<ForwardedRead> {
+        self.with(&format!("index={seen}&wait={NEXT_WITHIN}"))
+    }
+
+    /// Returns the same read for a server without a leader. `None`: it would be too long.
+    pub(crate) fn stale(&self) -> Option<ForwardedRead> {
+        self.with("stale")
+    }
+
+    fn with(&self, parameters: &str) -> Option<ForwardedRead> {
         let separator = if self.target.query().is_some() { '&' } else { '?' };
-        let target = format!("{}{separator}index={seen}&wait={NEXT_WITHIN}", self.target);
+        let target = format!("{}{separator}{parameters}", self.target);
         Some(ForwardedRead { target: target.parse().ok()?, headers: self.headers.clone() })
     }
 

@@ -15,7 +15,7 @@ use hyper::header::{
     TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::response::Parts;
-use hyper::{Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -147,10 +147,15 @@ impl Relay {
     ) -> Result<Response<Body>, NoResponse> {
         let received = std::mem::take(request.headers_mut());
         *request.headers_mut() = end_to_end(received);
+        let is_read = request.method() == Method::GET;
         let (head, mut body) = self.processed(request).await?.into_parts();
-        if has_leader(&head) {
-            // The next request of this host itself may take seconds, and until then clients would get kept answers.
+        // The next request of this host itself may take seconds, and until then clients would get kept answers. A server may answer a read
+        // without a leader, and not say so.
+        if has_leader(&head) && (head.headers.contains_key(name::KNOWN_LEADER) || !is_read && head.status.is_success())
+        {
             self.upstream.confirm();
+        } else if !head.status.is_server_error() && head.status != StatusCode::GONE {
+            self.upstream.answered();
         }
         let mut whole = Vec::new();
         let mut is_whole = receive(&mut body, &mut whole, WHOLE_BYTES_MAX).await?;
@@ -176,10 +181,10 @@ impl Relay {
         if let Some(validity) = validity {
             response.extensions_mut().insert(validity);
         }
-        if let Some(read) = kept_as {
-            self.kept.learn(read, &response, Instant::now());
-        }
-        Ok(response)
+        Ok(match kept_as {
+            Some(read) => self.kept.newest(read, response, self.upstream.revoked(), Instant::now()),
+            None => response,
+        })
     }
 
     /// Returns the response of a server that processed the request. One that is stopping passes on what it has not begun.

@@ -3,7 +3,7 @@
 
 mod rows;
 
-use crate::dns::{self, Protocol};
+use crate::dns::{self, AskingHost, DnsOverrides, Protocol};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -13,8 +13,6 @@ use crate::http::route::{Acl, Handler, Method, Param, RequestBody, Route, RouteB
 use crate::http::routes::cluster::membership;
 use crate::http::servers::{Servers as _, Sought};
 use konsul_api::acl::Refusal;
-use std::sync::Arc;
-use tokio::sync::mpsc;
 
 pub(crate) const ROUTES: &[Route] = &[
     route(Method::Get, "/v1/internal/agent/rows", "Wait for a change of the host, its services and its checks")
@@ -43,7 +41,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[SERVICE, CHECK])
         .handler(Handler::Member(|context, request, _| Box::pin(elsewhere(context, request)))),
     route(Method::Post, "/v1/internal/agent/dns", "Answer a DNS query of a client of the host")
-        .params(&[TRANSPORT])
+        .params(&[TRANSPORT, SETTINGS])
         .body(RequestBody::Bytes { about: "The query." })
         .handler(Handler::Member(|context, request, body| Box::pin(dns(context, request, body)))),
     route(
@@ -51,6 +49,7 @@ pub(crate) const ROUTES: &[Route] = &[
         "/v1/internal/agent/answers",
         "Send the answers to DNS queries, and each one again when it changes",
     )
+    .params(&[SETTINGS])
     .body(RequestBody::Bytes { about: "The queries, each preceded by its length as over TCP." })
     .handler(Handler::Member(|context, request, body| Box::pin(answers(context, request, body)))),
     route(Method::Post, "/v1/internal/agent/leave", "Remove the host from the cluster")
@@ -66,6 +65,7 @@ const AGE: Param = Param::new("age", "The time since that start, in milliseconds
 const SERVICE: Param = Param::new("service", "The id of the service.");
 const CHECK: Param = Param::new("check", "The id of the check.");
 const TRANSPORT: Param = Param::new("transport", "The protocol of the client: udp or tcp.");
+const SETTINGS: Param = Param::new("settings", "The keys of the section dns that the host sets, in a binary format.");
 
 /// Valid queries with all usual options are smaller.
 const QUERY: Limit = Limit { bytes_max: 4_096, advice: "The body is one DNS query." };
@@ -117,24 +117,27 @@ async fn dns(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiRe
     let query = upload::read(body, QUERY).await?;
     let is_tcp = request.query.texts("transport").next().is_some_and(|transport| transport == "tcp");
     let protocol = if is_tcp { Protocol::Tcp } else { Protocol::Udp };
-    let (consensus, resolver) = (&context.cluster.consensus, &context.cluster.resolver);
-    let permit = resolver.permit(consensus).await;
-    let permit = permit.map_err(|error| ApiError::no_cluster(error.to_string()))?;
-    let reply = resolver.resolve(&query, protocol, request.node_name, &consensus.view(&permit)?)?;
+    let host = asking_host(request)?;
+    // The source of the reply precedes it for a host that has sent its settings.
+    let kind = if host.overrides.is_some() { value::OCTETS } else { value::DNS_MESSAGE };
+    let reply = context.cluster.agent_dns.resolve(host, query, protocol).await;
+    let reply = reply.map_err(|error| ApiError::no_cluster(error.to_string()))?;
     let reply = reply.ok_or_else(|| ApiError::bad_request("the body is not a DNS query"))?;
-    Ok(headers::ok(value::DNS_MESSAGE, Body::from(reply)))
+    Ok(headers::ok(kind, Body::from(reply)))
 }
 
 async fn answers(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let questions = dns::questions(&upload::read(body, QUERIES).await?);
-    let questions = questions.ok_or_else(|| ApiError::bad_request("the body is not a list of DNS queries"))?;
-    let (consensus, resolver) = (context.cluster.consensus.clone(), Arc::clone(&context.cluster.resolver));
-    let (host, stop) = (request.node_name.to_owned(), context.stop.clone());
-    let (send, frames) = mpsc::channel(1);
-    context.tasks.spawn(async move {
-        stop.run_until_cancelled(dns::follow(&resolver, &consensus, &host, questions, send)).await;
-    });
+    let questions =
+        questions.ok_or_else(|| ApiError::bad_request("the body is not a list of up to 1000 DNS queries"))?;
+    let frames = context.cluster.agent_dns.follow(asking_host(request)?, questions, context.stop.clone()).await;
     Ok(headers::ok(value::OCTETS, Body::Stream(frames)))
+}
+
+fn asking_host(request: &ApiRequest<'_>) -> Result<AskingHost, ApiError> {
+    let overrides = request.query.first(SETTINGS.name).map(DnsOverrides::decode).transpose();
+    let overrides = overrides.map_err(|error| ApiError::bad_request(format!("Invalid settings: {error}")))?;
+    Ok(AskingHost { name: request.node_name.to_owned(), overrides })
 }
 
 async fn leave(context: &Context, request: &ApiRequest<'_>) -> ApiResult {

@@ -128,7 +128,7 @@ async fn until_due(context: &Context, request: &ApiRequest<'_>, process: AgentPr
             () = context.stop.cancelled() => false,
         };
         // A node that may not be read cannot say that nothing has changed. The leader does not hear the hosts of a member that is cut off, so
-        // they have to use another one.
+        // they have to look for another one.
         consensus.permit(Consistency::Stale).await?;
         if !context.contact().known_leader {
             return Err(ReadError::NoLeader { waited_ms: millis(heard.elapsed()) }.into());
@@ -250,6 +250,7 @@ fn with_rows(context: &Context, request: &ApiRequest<'_>, found: HashedRows) -> 
 fn answer(context: &Context, hash: &str, mut response: Response<Body>) -> ApiResult {
     let contacts = context.contacts.get(|| contacts_of(context))?;
     let headers = response.headers_mut();
+    headers::contact_meta(headers, context.contact());
     headers.insert(name::CONTACTS, HeaderValue::from(contacts.number()));
     let Contacts { pin, servers, revoked, dns_rights } = contacts;
     headers.insert(name::HASH, text_value(hash));

@@ -1,0 +1,345 @@
+//! Tests of the store, with answers of servers that the tests make up.
+
+use super::*;
+use crate::dns::records::{Entry as Records, Owner, Record};
+use hickory_proto::op::{Message, MessageType, OpCode};
+use hickory_proto::rr::rdata::{A, CNAME, SRV, TXT};
+use hickory_proto::rr::{Name, RData, RecordType};
+use konsul_state::Index;
+use rand::RngExt as _;
+use std::net::Ipv4Addr;
+
+const SECOND: Duration = Duration::from_secs(1);
+const UDP: Transport = Transport::Udp { answers_max: 3, bytes_max: 8_192, marks_truncated: true };
+const WEB: &str = "web.service.consul.";
+
+fn query(name: &str) -> Vec<u8> {
+    let mut query = Message::new(7, MessageType::Query, OpCode::Query);
+    query.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
+    query.to_vec().unwrap()
+}
+
+fn request(name: &str) -> Request {
+    message::read(&query(name)).unwrap()
+}
+
+fn record(owner: Owner, data: RData) -> Record {
+    Record::new(owner, 0, data).unwrap()
+}
+
+fn address(number: u64) -> RData {
+    RData::A(A(Ipv4Addr::from_bits(u32::try_from(number).unwrap())))
+}
+
+/// Returns the answer in this state. It contains the state, and in each fifth one the name does not exist.
+fn answer(state: u64) -> Reply {
+    let entries = vec![Records::alone(record(Owner::Question, address(state)))];
+    if state.is_multiple_of(5) {
+        Reply { authority: entries, ..Reply::of(ResponseCode::NXDomain) }
+    } else {
+        Reply { entries, ..Reply::of(ResponseCode::NoError) }
+    }
+}
+
+fn written(reply: &Reply, transport: Transport) -> Vec<u8> {
+    let mut out = Vec::new();
+    message::write(&mut out, &request(WEB), reply, &mut order(reply), transport, &mut rand::rng());
+    out
+}
+
+/// Returns the state in a reply.
+fn state_of(reply: Vec<u8>) -> u64 {
+    let reply = Message::from_vec(&reply).unwrap();
+    let RData::A(A(address)) = reply.answers.iter().chain(&reply.authorities).next().unwrap().data else { panic!() };
+    address.to_bits().into()
+}
+
+fn source(state: u64) -> Source {
+    Source { state: Index::new(state), has_leader: true, lag_ms: 0, max_stale_ms: None }
+}
+
+/// An agent whose clients ask for one name.
+struct Agent {
+    store: AnswerStore,
+    moment: Moment,
+}
+
+impl Agent {
+    fn new() -> Agent {
+        let moment = Moment { now: Instant::now(), reach: Reach::Leader, silence: Some(Duration::ZERO), rights: 0 };
+        Agent { store: AnswerStore::new(UDP, None), moment }
+    }
+
+    fn count(&mut self, name: &str) -> bool {
+        self.store.count(&request(name), &query(name), &self.moment)
+    }
+
+    /// Returns the state of the reply for which the agent needs no server.
+    fn ask(&mut self) -> Option<u64> {
+        self.count(WEB);
+        self.store.reply(&request(WEB), false, &self.moment).map(state_of)
+    }
+
+    fn forward(&mut self, source: Source) -> Option<u64> {
+        self.count(WEB);
+        let message = written(&answer(source.state.get()), UDP);
+        let forwarded = Forwarded { message, source: Some(source), rights: self.moment.rights };
+        self.store.newest(&request(WEB), false, forwarded, &self.moment).map(state_of)
+    }
+
+    fn learn(&mut self, source: Source) {
+        self.count(WEB);
+        self.store.learn(&request(WEB).question, Some(answer(source.state.get())), Some(source), &self.moment);
+    }
+
+    /// Lets time pass in which no server with a leader answers.
+    fn wait(&mut self, reach: Reach, time: Duration) {
+        let silence = self.moment.silence.map(|silence| silence + time);
+        self.moment = Moment { now: self.moment.now + time, reach, silence, ..self.moment };
+    }
+
+    fn lose_servers(&mut self) {
+        self.store.end(&self.moment);
+        self.wait(Reach::NoServer, 6 * SECOND);
+    }
+}
+
+#[test]
+fn an_outage_brings_back_no_earlier_answer() {
+    for (last, expected) in [(Some(2), Some(2)), (Some(5), None), (None, None)] {
+        let mut agent = Agent::new();
+        assert_eq!(agent.forward(source(1)), Some(1));
+        agent.learn(source(2));
+        agent.store.learn(&request(WEB).question, last.map(answer), Some(source(last.unwrap_or(3))), &agent.moment);
+        assert_eq!(agent.ask(), last);
+        agent.lose_servers();
+        assert_eq!(agent.ask(), expected, "{last:?}");
+        agent.wait(Reach::NoServer, UNUSED_MAX);
+        assert!(agent.store.begin(&agent.moment).0.is_empty());
+        assert_eq!(agent.ask(), expected, "{last:?}, no longer followed");
+    }
+}
+
+#[test]
+fn a_server_without_a_leader_is_asked_and_wins_unless_it_is_behind() {
+    let mut agent = Agent::new();
+    agent.forward(source(7));
+    agent.wait(Reach::NoLeader, 60 * SECOND);
+    assert_eq!(agent.ask(), None);
+    for (state, expected) in [(6, 7), (8, 8), (7, 8)] {
+        assert_eq!(agent.forward(Source { has_leader: false, ..source(state) }), Some(expected));
+    }
+}
+
+#[test]
+fn an_answer_is_used_for_a_short_time_while_the_questions_are_sent_again() {
+    let mut agent = Agent::new();
+    agent.learn(source(1));
+    agent.store.end(&agent.moment);
+    assert_eq!(agent.ask(), Some(1));
+    agent.wait(Reach::Leader, BRIDGED_MAX);
+    agent.store.end(&agent.moment);
+    assert_eq!(agent.ask(), None, "a second attempt does not prolong it");
+}
+
+#[test]
+fn a_server_that_was_behind_has_the_last_word_when_it_has_caught_up() {
+    let mut agent = Agent::new();
+    agent.forward(source(7));
+    agent.learn(source(6));
+    agent.store.confirm(source(6), &agent.moment);
+    assert_eq!(agent.ask(), Some(7));
+    // The answer has changed back, so the server does not send it again.
+    agent.store.confirm(source(8), &agent.moment);
+    assert_eq!(agent.ask(), Some(6));
+}
+
+#[test]
+fn max_stale_counts_from_the_leader() {
+    let limited = Source { max_stale_ms: Some(20_000), ..source(1) };
+    let mut agent = Agent::new();
+    agent.forward(Source { has_leader: false, lag_ms: 12_000, ..limited });
+    agent.lose_servers();
+    assert_eq!(agent.ask(), Some(1));
+    agent.wait(Reach::NoServer, 3 * SECOND);
+    assert_eq!(agent.ask(), None);
+
+    // A followed answer is as old as the last sign of a leader.
+    let mut agent = Agent::new();
+    agent.learn(limited);
+    agent.moment.now += 100 * SECOND;
+    agent.wait(Reach::NoLeader, 10 * SECOND);
+    assert_eq!(agent.ask(), Some(1));
+    agent.lose_servers();
+    assert_eq!(agent.ask(), Some(1));
+    agent.wait(Reach::NoServer, 5 * SECOND);
+    assert_eq!(agent.ask(), None);
+}
+
+#[test]
+fn an_answer_from_before_a_loss_of_rights_is_not_used() {
+    let mut agent = Agent::new();
+    agent.learn(source(1));
+    assert_eq!(agent.ask(), Some(1));
+    agent.moment.rights += 1;
+    assert!(agent.count(WEB) && agent.store.is_outdated(&agent.moment));
+    assert_eq!(agent.ask(), None);
+    agent.lose_servers();
+    assert_eq!(agent.ask(), None);
+}
+
+#[test]
+fn only_repeated_questions_are_followed_and_new_ones_replace_the_oldest() {
+    let mut agent = Agent::new();
+    for number in 0..QUESTIONS_MAX {
+        agent.moment.now += SECOND / 100;
+        let name = format!("n{number}.service.consul.");
+        assert_eq!([(); 3].map(|()| agent.count(&name)), [false, true, false]);
+    }
+    assert!(!(0..ENTRIES_MAX).any(|number| agent.count(&format!("once{number}.service.consul."))));
+    assert_eq!([(); 2].map(|()| agent.count("near.Query.consul.")), [false; 2]);
+    agent.moment.now += SECOND;
+    let in_turn = [WEB, "db.service.consul.", WEB, "db.service.consul."];
+    assert_eq!(in_turn.map(|name| agent.count(name)), [false, false, true, true]);
+    let (questions, _) = agent.store.begin(&agent.moment);
+    assert_eq!((questions.len(), agent.store.entries.len()), (QUESTIONS_MAX, ENTRIES_MAX));
+    let has = |name| questions.contains(&request(name).question);
+    assert!(has(WEB) && has("n2.service.consul.") && !has("n1.service.consul."));
+    assert!(!agent.store.is_outdated(&agent.moment));
+}
+
+#[test]
+fn a_stored_reply_is_written_for_the_limits_of_the_next_query() {
+    let entries = (1..=10).map(|number| Records::alone(record(Owner::Question, address(number)))).collect();
+    let reply = Reply { entries, ..Reply::of(ResponseCode::NoError) };
+    let mut agent = Agent::new();
+    agent.count(WEB);
+    for transport in [Transport::Tcp, UDP] {
+        let forwarded = Forwarded { message: written(&reply, transport), source: Some(source(1)), rights: 0 };
+        agent.store.newest(&request(WEB), false, forwarded, &agent.moment);
+    }
+    agent.lose_servers();
+    for (is_tcp, expected) in [(false, (3, true)), (true, (10, false))] {
+        let reply = agent.store.reply(&request("WEB.service.consul."), is_tcp, &agent.moment).unwrap();
+        assert_eq!((Message::from_vec(&reply).unwrap().answers.len(), is_truncated(&reply)), expected);
+    }
+}
+
+#[test]
+fn a_message_has_the_answer_from_which_it_was_written() {
+    let host = Name::from_ascii("n1.node.consul.").unwrap();
+    let of_host = |data| record(Owner::name(&host), data);
+    let alias = Records::alone(record(Owner::Question, RData::CNAME(CNAME(host.clone()))));
+    let srv = |port| Records {
+        glue: vec![of_host(address(1))],
+        ..Records::alone(record(Owner::Question, RData::SRV(SRV::new(1, 1, port, host.clone()))))
+    };
+    let notes = vec![of_host(RData::TXT(TXT::try_new([&b"a=b"[..]].into_iter()).unwrap()))];
+    let found = Reply { is_ordered: true, ..Reply::of(ResponseCode::NoError) };
+    for reply in [
+        Reply {
+            entries: vec![Records { chain: vec![of_host(address(1)), of_host(address(2))], ..alias }],
+            ..found.clone()
+        },
+        Reply { entries: vec![srv(80), srv(81)], notes, ..found },
+        answer(5),
+        Reply::of_others(ResponseCode::Refused),
+    ] {
+        let parsed = reply_of(&written(&reply, Transport::Tcp), &request(WEB).question);
+        assert_eq!(parsed, Some(Reply { is_ordered: false, ..reply }));
+    }
+}
+
+/// Three servers that are behind by different amounts, and an agent that uses one of them.
+struct Model {
+    agent: Agent,
+    random: SmallRng,
+    /// The state of the leader.
+    state: u64,
+    servers: [Source; 3],
+    used: usize,
+    /// A frozen or lost server delivers nothing.
+    is_answering: bool,
+    /// Replies to forwarded queries that are under way.
+    replies: Vec<Source>,
+    /// The state whose answer the server has sent last; `None`: there is no subscription.
+    sent: Option<u64>,
+}
+
+impl Model {
+    /// Lets something happen. Returns the state of the reply that a client gets.
+    fn step(&mut self) -> Option<u64> {
+        let Model { agent, random, servers, .. } = self;
+        agent.moment.now += Duration::from_millis(random.random_range(0..400));
+        self.state += random.random_range(0..2);
+        for server in servers.iter_mut().filter(|server| server.has_leader) {
+            server.state = server.state.max(Index::new(self.state.saturating_sub(random.random_range(0..3))));
+        }
+        let server = servers[self.used];
+        agent.moment.reach = match (self.is_answering, server.has_leader) {
+            (true, true) => Reach::Leader,
+            (true, false) => Reach::NoLeader,
+            // The agent does not notice it at once.
+            (false, _) if random.random_bool(0.8) => agent.moment.reach,
+            (false, _) => Reach::NoServer,
+        };
+        match random.random_range(0..20) {
+            0 => self.is_answering = !self.is_answering,
+            1 => {
+                let server = &mut servers[random.random_range(0..3)];
+                server.has_leader = !server.has_leader;
+            }
+            2 => {
+                self.used = random.random_range(0..3);
+                self.sent = None;
+                agent.store.begin(&agent.moment);
+            }
+            3..=6 if self.is_answering => match self.sent.replace(server.state.get()) {
+                Some(sent) if sent == server.state.get() => agent.store.confirm(server, &agent.moment),
+                _ if server.state.get().is_multiple_of(7) => {
+                    agent.store.learn(&request(WEB).question, None, Some(server), &agent.moment);
+                }
+                _ => agent.learn(server),
+            },
+            7..=11 if !self.replies.is_empty() => {
+                return agent.forward(self.replies.swap_remove(random.random_range(0..self.replies.len())));
+            }
+            _ => {
+                let reply = agent.ask();
+                if reply.is_none() && !self.is_answering {
+                    return agent.store.last_reply(&request(WEB), false, &agent.moment).map(state_of);
+                }
+                // Queries time out before the next ones can pile up.
+                self.replies.retain(|sent| sent.state.get() + 4 > self.state);
+                self.replies.extend(reply.is_none().then_some(server));
+                return reply;
+            }
+        }
+        None
+    }
+}
+
+#[test]
+fn a_client_never_gets_an_older_answer_than_an_earlier_client() {
+    let mut replies = 0;
+    for seed in 0..100 {
+        let mut model = Model {
+            agent: Agent::new(),
+            random: SmallRng::seed_from_u64(seed),
+            state: 1,
+            servers: [source(1); 3],
+            used: 0,
+            is_answering: true,
+            replies: Vec::new(),
+            sent: None,
+        };
+        let mut newest = 0;
+        for step in 0..300 {
+            let Some(given) = model.step() else { continue };
+            assert!(given >= newest, "seed {seed}, step {step}: {given} after {newest}");
+            newest = given;
+            replies += 1;
+        }
+    }
+    assert!(replies > 5_000, "only {replies} replies were compared");
+}

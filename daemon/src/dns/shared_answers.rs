@@ -1,0 +1,179 @@
+//! Computes the answers that hosts without a server follow, once for all of them.
+//!
+//! A change of a service seldom changes an answer: most changes are the output of a check, or concern instances with other tags. So the
+//! service is read once after a change, for a digest of the instances with each tag. An answer is only computed again if its digest differs.
+
+use super::config::DnsOverrides;
+use super::followed::encode_reply;
+use super::resolver::{Resolver, Selection};
+use crate::acl::Guard;
+use crate::raft::ReadError;
+use bytes::Bytes;
+use hickory_proto::op::Query;
+use konsul_state::{CheckStatus, Index, StateError, View};
+use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher as _};
+
+/// Size of all answers and digests. When it is reached, they are removed: followed questions soon bring theirs back.
+const BYTES_MAX: usize = 32 << 20;
+/// The approximate size of an entry without its content.
+const ENTRY_BYTES: usize = 256;
+/// A longer answer is not sent, because each change would send all of it again. The host forwards queries for it.
+const ANSWER_BYTES_MAX: usize = 64 << 10;
+
+#[derive(Default)]
+pub(super) struct SharedAnswers {
+    services: HashMap<String, Scan>,
+    /// Each answer with the digest of its instances.
+    answers: HashMap<DnsOverrides, HashMap<Query, (u64, Content)>>,
+    bytes: usize,
+    /// How many answers were computed.
+    #[cfg(test)]
+    pub(super) computed: usize,
+}
+
+/// The digests of a service.
+struct Scan {
+    /// The indexes of the last changes of the service and of the rights.
+    indexes: [Index; 2],
+    read_at: Index,
+    all: u64,
+    /// A name also depends on the tags that end with a dot and its tag.
+    by_tag: HashMap<String, u64>,
+}
+
+/// An answer for a host.
+pub(super) struct Answer {
+    pub(super) content: Content,
+    /// A state that has this answer: as far as it is known, the earliest one.
+    pub(super) state: Index,
+    /// The answer contains all changes up to this index.
+    pub(super) read_at: Index,
+}
+
+#[derive(Clone)]
+pub(super) enum Content {
+    Encoded {
+        reply: Bytes,
+        hash: u64,
+    },
+    /// The answer depends on more than the topics of its question.
+    Unwatched,
+    TooLong,
+}
+
+impl SharedAnswers {
+    /// Returns the answer to a question. It contains at least the changes up to `not_before`.
+    pub(super) fn answer(
+        &mut self,
+        resolver: &Resolver,
+        question: &Query,
+        view: &View,
+        not_before: Index,
+    ) -> Result<Answer, ReadError> {
+        let failed = |source| ReadError::State { source };
+        let applied = view.applied().map_err(failed)?;
+        // Other answers consist of a few rows.
+        let Some(selection) = resolver.selection(question) else {
+            return Ok(Answer { content: content(resolver, question, view)?, state: applied, read_at: applied });
+        };
+        let guard = resolver.guard(view)?;
+        let indexes = [view.service_index(&selection.service).map_err(failed)?, guard.index()];
+        if self.bytes > BYTES_MAX {
+            *self = SharedAnswers::default();
+        }
+        if let Some(scan) = self.services.get_mut(&selection.service).filter(|scan| scan.indexes == indexes) {
+            scan.read_at = applied;
+        }
+        if let Some(known) = self.known(resolver, question, &selection).filter(|known| known.read_at >= not_before) {
+            return Ok(known);
+        }
+        // The digest and the answer have to come from the same state.
+        if self.services.get(&selection.service).is_none_or(|scan| scan.indexes != indexes) {
+            let empty = Scan { indexes, read_at: applied, all: 0, by_tag: HashMap::new() };
+            let scan = empty.with(&selection.service, view, &guard).map_err(failed)?;
+            self.bytes += scan.bytes();
+            self.bytes -= self.services.insert(selection.service.clone(), scan).map_or(0, |before| before.bytes());
+        }
+        if let Some(known) = self.known(resolver, question, &selection) {
+            return Ok(known);
+        }
+        let content = content(resolver, question, view)?;
+        #[cfg(test)]
+        {
+            self.computed += 1;
+        }
+        let digest = self.services[&selection.service].digest(&selection);
+        let answers = self.answers.entry(resolver.config.overrides.clone()).or_default();
+        self.bytes += content.bytes();
+        self.bytes -= answers.insert(question.clone(), (digest, content.clone())).map_or(0, |(_, it)| it.bytes());
+        Ok(Answer { content, state: indexes[0], read_at: applied })
+    }
+
+    /// Returns the answer that belongs to the last digests of the service.
+    fn known(&self, resolver: &Resolver, question: &Query, selection: &Selection) -> Option<Answer> {
+        let scan = self.services.get(&selection.service)?;
+        let (digest, content) = self.answers.get(&resolver.config.overrides)?.get(question)?;
+        let answer = || Answer { content: content.clone(), state: scan.indexes[0], read_at: scan.read_at };
+        (*digest == scan.digest(selection)).then(answer)
+    }
+}
+
+impl Scan {
+    /// Adds everything of the instances of a service on which answers depend.
+    fn with(mut self, service: &str, view: &View, guard: &Guard) -> Result<Scan, StateError> {
+        for instance in view.instances(service)?.iter().filter(|instance| guard.shows_instance(instance)) {
+            let (node, service) = (&instance.node, &instance.service);
+            let mut checks = view.checks_of_instance(node.value.name, "")?;
+            checks.extend(view.checks_of_instance(node.value.name, service.value.id)?);
+            let status = checks.iter().map(|check| check.value.status).max().unwrap_or(CheckStatus::Passing);
+            let rows = (node.value.name, node.modify_index.get(), service.value.id, service.modify_index.get());
+            let own = hash(&(rows, std::mem::discriminant(&status)));
+            self.all = hash(&(self.all, own));
+            for tag in service.value.tags.iter().flatten() {
+                let ends = tag.match_indices('.').map(|(at, _)| &tag[at + 1..]);
+                for end in std::iter::once(*tag).chain(ends) {
+                    let digest = self.by_tag.entry(end.to_ascii_lowercase()).or_default();
+                    *digest = hash(&(*digest, own));
+                }
+            }
+        }
+        Ok(self)
+    }
+
+    fn digest(&self, selection: &Selection) -> u64 {
+        selection.tag.as_ref().map_or(self.all, |tag| self.by_tag.get(tag).copied().unwrap_or_default())
+    }
+
+    fn bytes(&self) -> usize {
+        ENTRY_BYTES + self.by_tag.keys().map(|tag| tag.len() + size_of::<(String, u64)>()).sum::<usize>()
+    }
+}
+
+impl Content {
+    fn bytes(&self) -> usize {
+        match self {
+            Content::Encoded { reply, .. } => ENTRY_BYTES + reply.len(),
+            Content::Unwatched | Content::TooLong => ENTRY_BYTES,
+        }
+    }
+}
+
+fn content(resolver: &Resolver, question: &Query, view: &View) -> Result<Content, ReadError> {
+    // An answer that depends on the host of the client cannot be kept.
+    let reply = resolver.reply(question, "", view)?;
+    Ok(if reply.bytes() > ANSWER_BYTES_MAX {
+        Content::TooLong
+    } else if reply.can_be_kept {
+        let reply = Bytes::from(encode_reply(&reply));
+        Content::Encoded { hash: hash(&reply), reply }
+    } else {
+        Content::Unwatched
+    })
+}
+
+fn hash(value: &impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}

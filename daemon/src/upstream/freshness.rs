@@ -1,0 +1,79 @@
+//! Decides how old an answer of a server is, and which of two answers to one question is the newer one.
+
+use konsul_state::Index;
+use std::time::{Duration, Instant};
+
+/// A server with a leader catches up within this time. If its state is still lower then, the cluster was recovered from an older state.
+const CATCH_UP_MAX: Duration = Duration::from_secs(10);
+
+/// The origin of an answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Freshness {
+    /// The index of a state that has this answer; `None`: the server does not report it.
+    pub state: Option<Index>,
+    /// Whether the server had a leader.
+    pub has_leader: bool,
+    /// How long the server had not heard a leader when it answered.
+    pub lag: Duration,
+    pub received: Instant,
+}
+
+impl Freshness {
+    /// Returns for how long the leader may have had another answer.
+    pub fn age(&self, now: Instant) -> Duration {
+        self.lag.saturating_add(now.saturating_duration_since(self.received))
+    }
+
+    /// Returns the freshness of an answer whose changes a server reports. It was still current when that server last showed that it has a
+    /// leader. `silence`: the time since then.
+    pub fn followed(self, now: Instant, silence: Option<Duration>) -> Freshness {
+        match silence.and_then(|silence| now.checked_sub(silence)) {
+            Some(heard) if heard > self.received => {
+                Freshness { has_leader: true, lag: Duration::ZERO, received: heard, ..self }
+            }
+            Some(_) | None => self,
+        }
+    }
+
+    /// Returns whether this answer comes from an earlier state than one that was received before it.
+    pub fn is_behind(&self, known: &Freshness) -> bool {
+        let is_lower = self.state.zip(known.state).is_some_and(|(own, known)| own < known);
+        let is_recovered = self.has_leader && self.received.saturating_duration_since(known.received) > CATCH_UP_MAX;
+        is_lower && !is_recovered
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn the_age_counts_from_the_leader() {
+        let received = Instant::now();
+        let answer = Freshness { state: None, has_leader: false, lag: 15 * SECOND, received };
+        let now = received + 4 * SECOND;
+        assert_eq!(answer.age(now), 19 * SECOND);
+        for (silence, expected) in [(None, 19), (Some(12), 19), (Some(3), 3)] {
+            assert_eq!(answer.followed(now, silence.map(Duration::from_secs)).age(now), expected * SECOND);
+        }
+    }
+
+    #[test]
+    fn only_a_recovered_cluster_returns_to_an_earlier_state() {
+        let known =
+            Freshness { state: Some(Index::new(7)), has_leader: true, lag: Duration::ZERO, received: Instant::now() };
+        for (state, has_leader, later_s, expected) in [
+            (Some(6), true, 1, true),
+            (Some(6), false, 3_600, true),
+            (Some(6), true, 11, false),
+            (Some(7), false, 1, false),
+            (None, false, 1, false),
+        ] {
+            let received = known.received + later_s * SECOND;
+            let answer = Freshness { state: state.map(Index::new), has_leader, received, ..known };
+            assert_eq!(answer.is_behind(&known), expected, "{answer:?}");
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Looks for a server with a leader while the one in use has none.
+//!
+//! This host stays with its server until another one has shown that it has a leader. Each change of the server opens a connection for each
+//! blocking query again, and these handshakes would delay the election.
+
+use super::{Connection, Purpose, RECONNECT_MAX, Upstream, request, whole};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use hyper::{Method, Response, StatusCode};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// Pause between two questions to a server. They use the same connection. The pause doubles while the server does not answer.
+const PAUSE_MIN: Duration = Duration::from_millis(1_500);
+const PAUSE_MAX: Duration = Duration::from_secs(8);
+/// Returns the address of the leader, or an empty text. It needs no token and does not wait.
+const LEADER: &str = "/v1/status/leader";
+
+/// Returns whether a server has refused a request because it has no leader.
+pub fn lacks_leader(response: &Response<Bytes>) -> bool {
+    response.status() == StatusCode::INTERNAL_SERVER_ERROR && response.body() == "No cluster leader"
+}
+
+fn names_leader(response: &Response<Bytes>) -> bool {
+    response.status() == StatusCode::OK && response.body().trim_ascii() != b"\"\""
+}
+
+impl Upstream {
+    /// Whenever the server in use reports that it has no leader, changes to the first other one that has a leader.
+    pub async fn seek_leader(self) {
+        let known = || {
+            let pool = self.pool();
+            (pool.heard.with_leader, BTreeSet::from_iter(pool.servers.all()))
+        };
+        loop {
+            self.shared.leader_lost.notified().await;
+            let before = known();
+            let mut searches: FuturesUnordered<_> = before.1.iter().map(|server| self.until_better(server)).collect();
+            let outdated = async {
+                while known() == before {
+                    sleep(PAUSE_MIN).await;
+                }
+            };
+            tokio::select! {
+                () = outdated => {}
+                Some(server) = searches.next() => {
+                    tracing::info!(server, "using a server that has a leader");
+                    self.pool().prefer(&BTreeSet::from([server.to_owned()]));
+                    self.shared.leader_found.notify_waiters();
+                }
+            }
+        }
+    }
+
+    /// Returns this server as soon as it has a leader while the one in use has none.
+    async fn until_better<'s>(&self, server: &'s str) -> &'s str {
+        let mut pause = PAUSE_MIN;
+        let mut connection = None;
+        loop {
+            if self.server().as_deref() != Some(server) {
+                let answer = timeout(RECONNECT_MAX, Box::pin(self.has_leader(server, &mut connection))).await;
+                match answer.ok().flatten() {
+                    // After an election, all servers have the leader.
+                    Some(true) if !Box::pin(self.uses_leader()).await => return server,
+                    Some(_) => pause = PAUSE_MIN,
+                    None => pause = (pause * 2).min(PAUSE_MAX),
+                }
+            }
+            sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
+        }
+    }
+
+    /// Asks a server that is not in use. Returns `None` if it does not answer. `kept`: the connection of the last question.
+    async fn has_leader(&self, server: &str, kept: &mut Option<Connection>) -> Option<bool> {
+        let mut connection = match kept.take() {
+            Some(connection) => connection,
+            None => self.connect(server, Purpose::Others).await.ok()?,
+        };
+        connection.requests.ready().await.ok()?;
+        let response = connection.requests.send_request(request(Method::GET, LEADER, Bytes::new()).ok()?).await;
+        let response = whole(response.ok()?).await.ok()?;
+        *kept = Some(connection);
+        Some(names_leader(&response))
+    }
+
+    /// Returns whether the server in use has a leader.
+    async fn uses_leader(&self) -> bool {
+        let answer = timeout(PAUSE_MIN, async {
+            let response = self.watching().send(request(Method::GET, LEADER, Bytes::new()).ok()?).await;
+            whole(response.ok()?).await.ok()
+        });
+        answer.await.ok().flatten().is_some_and(|response| names_leader(&response))
+    }
+}

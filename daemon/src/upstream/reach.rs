@@ -1,0 +1,67 @@
+//! Decides whether this host is cut off from its cluster.
+
+use std::time::Duration;
+
+/// An answer of a server shows for this time that it is there.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// What this host reaches of its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reach {
+    /// No server with a leader has answered since the start, and no other server answers now.
+    Starting,
+    /// A server answers that has a leader.
+    Leader,
+    /// A server answers, but it has no leader. Its data may be newer than the last answers that this host has.
+    NoLeader,
+    /// No server answers. The last answers are better than waiting for one.
+    NoServer,
+}
+
+/// When servers last answered, as times since the start of this host.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Heard {
+    /// A server that had a leader.
+    pub(super) with_leader: Option<Duration>,
+    /// Any other server.
+    pub(super) without_leader: Option<Duration>,
+}
+
+impl Heard {
+    pub(super) fn reach(self, now: Duration) -> Reach {
+        let is_recent = |heard: Option<Duration>| heard.is_some_and(|at| now.saturating_sub(at) <= SILENCE_MAX);
+        if is_recent(self.with_leader) {
+            Reach::Leader
+        } else if is_recent(self.without_leader) {
+            Reach::NoLeader
+        } else if self.with_leader.is_some() {
+            Reach::NoServer
+        } else {
+            Reach::Starting
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_without_a_leader_is_neither_a_leader_nor_silence() {
+        for (with_leader, without_leader, expected) in [
+            (None, None, Reach::Starting),
+            (None, Some(10), Reach::Starting),
+            (None, Some(95), Reach::NoLeader),
+            (Some(95), Some(99), Reach::Leader),
+            (Some(94), Some(99), Reach::NoLeader),
+            (Some(94), Some(94), Reach::NoServer),
+            (Some(94), None, Reach::NoServer),
+        ] {
+            let heard = Heard {
+                with_leader: with_leader.map(Duration::from_secs),
+                without_leader: without_leader.map(Duration::from_secs),
+            };
+            assert_eq!(heard.reach(Duration::from_secs(100)), expected, "{heard:?}");
+        }
+    }
+}
