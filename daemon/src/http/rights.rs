@@ -285,7 +285,7 @@ impl Changes {
             (None, Origin::Host(name)) => Author::Node(name),
         };
         // Deletions must free space when it is short.
-        let is_short = self.keep == Keep::Usual && !self.consensus.has_room_for_history();
+        let is_short = self.keep == Keep::Usual && !self.consensus.member_disks().has_room_for_history();
         Some(By { author, keep: if is_short { Keep::Nothing } else { self.keep } })
     }
 

@@ -13,7 +13,7 @@ const LOOK: Duration = Duration::from_secs(1);
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(consensus: Consensus, stop: CancellationToken) {
     while stop.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
-        if !consensus.membership().lacks_space().await {
+        if !consensus.member_disks().lacks_space().await {
             continue;
         }
         match empty(&consensus).await {

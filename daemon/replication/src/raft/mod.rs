@@ -34,8 +34,8 @@ pub use consistency::Consistency;
 pub use index_jump::{LeapError, continue_beyond};
 pub use members::{AskError, MemberService, RequestingMember};
 pub use membership::{
-    AdmitError, AutopilotConfig, Change, ChangeError, DiskFault, MemberSeen, Membership, Position, RecordError, Seen,
-    StoredAutopilotConfig, TransferError,
+    AdmitError, AutopilotConfig, Change, ChangeError, DiskFault, MemberDisks, MemberSeen, Membership, Position,
+    RecordError, Seen, StoredAutopilotConfig, TransferError,
 };
 pub use messages::{
     Committed, Compared, Comparison, DiskSpeed, Done, Examined, FenceStatus, MembershipDone, MembershipError,
@@ -98,6 +98,7 @@ struct Inner {
     announcer: Announcer,
     comparison: StateComparison,
     disks: DiskMonitor,
+    member_disks: MemberDisks,
     sessions: SessionRenewal,
     server: PeerServer,
     liveness: CoreLiveness,
@@ -133,7 +134,8 @@ impl Consensus {
         let gauges = Gauges { replica: Arc::clone(&replica), proposer: proposer.clone(), log_ends: Arc::default() };
         let liveness = CoreLiveness::start(&replica);
         tracker::start(&replica, &announcer, &gauges);
-        replica.tasks.spawn(membership.clone().watch_room());
+        let member_disks = MemberDisks::new(Arc::clone(&replica));
+        replica.tasks.spawn(member_disks.clone().watch_room());
         if form {
             let first = BTreeMap::from([(replica.identity.node_id, replica.info())]);
             let formed = replica.raft.initialize(first).await;
@@ -147,6 +149,7 @@ impl Consensus {
             announcer,
             comparison,
             disks,
+            member_disks,
             sessions,
             server,
             liveness,
@@ -307,9 +310,9 @@ impl Consensus {
         is_behind.then(|| "the node has not caught up with its leader since its start".to_owned())
     }
 
-    /// Whether the cluster has room for old values, which the history of keys would keep.
-    pub fn has_room_for_history(&self) -> bool {
-        self.inner.membership.has_room_for_history()
+    /// Returns the part that knows the space and the speed of the members' disks.
+    pub fn member_disks(&self) -> &MemberDisks {
+        &self.inner.member_disks
     }
 
     /// Returns this node's knowledge of the disks of the other members.

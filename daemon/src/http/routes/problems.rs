@@ -46,7 +46,7 @@ async fn problems(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         let wait = with_jitter(request.options.wait);
         Box::pin(context.blocking.answer(question, &permit, seen, wait)).await?;
     }
-    let stalled_disks = Box::pin(context.cluster.consensus.membership().stalled_disks());
+    let stalled_disks = Box::pin(context.cluster.consensus.member_disks().stalled());
     let (status, stalled_disks) = tokio::join!(Box::pin(describe(context)), stalled_disks);
     let facts = Facts {
         status,

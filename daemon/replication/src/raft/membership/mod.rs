@@ -23,11 +23,11 @@ pub use leader_changes::{Change, ChangeError, MemberSeen, Position, Seen};
 pub use learners::RecordError;
 pub(super) use transfer::begin_transfer;
 pub use transfer::{DiskFault, TransferError};
+pub use voter_disks::MemberDisks;
 
 use super::proposer::Proposer;
 use super::replica::Replica;
 use bytes::Bytes;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use tokio::sync::Semaphore;
 
@@ -40,14 +40,11 @@ pub struct Membership {
     changing: Arc<Semaphore>,
     /// The last report that the leader's autopilot published, and its term.
     report: Arc<Mutex<Option<(u64, Bytes)>>>,
-    /// Whether the disk of this node is full, but the cluster has space.
-    is_room_elsewhere: Arc<AtomicBool>,
 }
 
 impl Membership {
     pub(super) fn new(replica: Arc<Replica>, proposer: Proposer) -> Membership {
-        let changing = Arc::new(Semaphore::new(1));
-        Membership { replica, proposer, changing, report: Arc::default(), is_room_elsewhere: Arc::default() }
+        Membership { replica, proposer, changing: Arc::new(Semaphore::new(1)), report: Arc::default() }
     }
 
     /// Prevents further changes, because the node is stopping.

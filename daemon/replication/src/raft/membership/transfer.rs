@@ -6,7 +6,7 @@
 use super::super::messages::{Answered, Refusal, Request, Transferring};
 use super::super::replica::{CallFailed, Peer, Replica};
 use super::Membership;
-use super::voter_disks::{Room, faster_heir, heirs, voters};
+use super::voter_disks::{Room, faster_heir, heirs, voter_count, voters};
 use konsul_api::time::millis;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -84,7 +84,7 @@ impl Membership {
         let (fault, heir) = if is_full {
             (DiskFault::Full, heirs.first().filter(|heir| heir.room < Room::Full)?)
         } else {
-            (DiskFault::Stalled, faster_heir(&heirs, self.voter_count(), self.replica.disk().stall()?.waited)?)
+            (DiskFault::Stalled, faster_heir(&heirs, voter_count(&self.replica), self.replica.disk().stall()?.waited)?)
         };
         let moved = transfer(&self.replica, from, Successor::Preferred(heir.peer.clone())).await;
         Some((fault, moved.map(|(_, to, _)| to)))

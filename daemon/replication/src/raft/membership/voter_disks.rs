@@ -2,12 +2,12 @@
 
 use super::super::messages::{DiskSpeed, Examined, Request};
 use super::super::replica::{CallFailed, MemberStatus, Peer, Replica};
-use super::Membership;
 use crate::raft_types::FLUSH_MAX;
 use futures_util::future::join_all;
 use konsul_api::number::majority;
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// A disk is faster than a stalled one if this many of its slowest recent writes fit into the stall. So leadership stays where it is while
@@ -52,9 +52,21 @@ impl MemberDisk {
     }
 }
 
-impl Membership {
+/// The disks of all members. Cheap to clone.
+#[derive(Clone)]
+pub struct MemberDisks {
+    replica: Arc<Replica>,
+    /// Whether the disk of this node is full, but the cluster has space.
+    is_room_elsewhere: Arc<AtomicBool>,
+}
+
+impl MemberDisks {
+    pub(in crate::raft) fn new(replica: Arc<Replica>) -> MemberDisks {
+        MemberDisks { replica, is_room_elsewhere: Arc::default() }
+    }
+
     /// Returns the members that report a stalled disk, by name, with the write that waits. This works on every node.
-    pub async fn stalled_disks(&self) -> BTreeMap<String, String> {
+    pub async fn stalled(&self) -> BTreeMap<String, String> {
         let members = self.replica.status().members;
         let disks = join_all(members.into_iter().map(|member| disk_of(&self.replica, member, ANSWER))).await;
         // A write also waits while a disk is full, which is another problem.
@@ -65,14 +77,14 @@ impl Membership {
     /// Returns whether no change of the leader would make the cluster accept new data again.
     pub async fn lacks_space(&self) -> bool {
         if self.replica.space.is_short() {
-            return are_full(&voters(&self.replica, |_| true).await, self.voter_count());
+            return are_full(&voters(&self.replica, |_| true).await, voter_count(&self.replica));
         }
         // A full state is the same on every node.
         self.replica.space.read_only().is_some()
     }
 
     /// Whether the cluster has room for old values, which the history of keys would keep, as far as this node knows.
-    pub(in crate::raft) fn has_room_for_history(&self) -> bool {
+    pub fn has_room_for_history(&self) -> bool {
         let space = &self.replica.space;
         space.has_room_for_history() || (space.is_short() && self.is_room_elsewhere.load(Ordering::Relaxed))
     }
@@ -88,10 +100,10 @@ impl Membership {
         };
         self.replica.tasks.stop.run_until_cancelled(look).await;
     }
+}
 
-    pub(super) fn voter_count(&self) -> usize {
-        self.replica.status().members.iter().filter(|member| member.voter).count()
-    }
+pub(super) fn voter_count(replica: &Replica) -> usize {
+    replica.status().members.iter().filter(|member| member.voter).count()
 }
 
 /// Returns the voters that can lead instead of this one, best first.
