@@ -97,7 +97,8 @@ fn check(node: &Node, case: &Case) {
         let old = untouched.remove(key);
         let new = after.remove(key);
         let is_protected = key.ends_with(['~', 'd']) && case.files.contains_key(key);
-        assert!(!is_protected && !(case.has_manifest && key.ends_with("secret")), "{plan}");
+        let is_ignored = case.has_manifest && key.ends_with("secret");
+        assert!(!is_protected && !is_ignored, "{plan}");
         assert_eq!(old.is_none(), step["change"] == "create", "{plan}");
         assert_ne!(old.as_ref().map(|old| &old.value), new.as_ref().map(|new| &new.value), "{plan}");
         if step["change"] == "delete" {
