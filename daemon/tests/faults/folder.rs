@@ -202,6 +202,8 @@ fn a_folder_owns_the_prefix_of_init_except_for_secrets_and_locks() {
     for key in ["web/db/host", "web/db/port", "web/db/password", "web/old/flag", "web/job/.lock", "shop/a"] {
         assert_eq!(ask(node, "", &format!("PUT /v1/kv/config/{key}"), "s3cret").status, 200);
     }
+    let mistyped = konsulctl::failed(node, &format!("apply --init config/web --ignore */pasword {place}"));
+    assert!(mistyped.contains("matches no key") && !dir.path().join("kv").exists(), "{mistyped}");
     let init = ended(node, &format!("apply --init config/web --ignore */password {place}"), 0);
     assert!(init.starts_with("3 keys written"), "{init}");
     write(dir.path(), "kv/config/README.md", "The keys of web.\n");

@@ -2,7 +2,7 @@
 //!
 //! `kv/app/color` is the key `app/color`. Keys that cannot be the name of a file, or have flags, are lines in `kv/more.ndjson`.
 
-use super::scope::{Scope, read_manifest};
+use super::scope::{MANIFEST, Scope, read_manifest};
 use crate::{cmd::kv::Entry, exit::usage, file, output::counted};
 use anyhow::{Context as _, bail, ensure};
 use konsul_api::{number::to_u64, text};
@@ -134,6 +134,9 @@ impl Folder {
         for Found { path, name, is_folder } in entries {
             if is_folder {
                 with_files.extend(self.read_keys(&path, &format!("{prefix}{name}/"))?);
+            } else if name == MANIFEST {
+                // As a key it would protect nothing, and the keys that it ignores would be pruned.
+                bail!("{}: this file belongs beside the folder kv; move it there", path.display());
             } else if prefix.is_empty() && name == MORE {
                 for (key, value) in read_lines(&path)? {
                     self.add(key, value, &path)?;
@@ -327,6 +330,12 @@ mod tests {
         assert_eq!(read.scope.prefixes(), ["team/a/", "team/b/z/"]);
         assert_eq!((read.keys.len(), read.strays.len(), read.rights.len()), (4, 7, 1));
         assert!(read.skips(b".git") && read.skips(b".git/x") && !read.skips(b".github") && !read.skips(b"team/a/x"));
+    }
+
+    #[test]
+    fn a_manifest_among_the_keys_is_refused() {
+        let error = folder_with(&[("kv/konsul-apply.toml", "ignore = ['a']")]).expect_err("misplaced");
+        assert!(error.to_string().contains("belongs beside the folder kv"), "{error:#}");
     }
 
     #[test]

@@ -33,6 +33,7 @@ pub(super) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
     if entries.is_empty() {
         bail!("no key begins with {prefix}; to begin with a file, write {}/kv/{prefix}NAME", dir.display());
     }
+    check_patterns(ignore, &entries, dir)?;
     let all = entries.len();
     entries.retain(|entry| !is_of_programs(entry) && !scope.ignores(entry.name()));
     if entries.is_empty() {
@@ -49,6 +50,19 @@ pub(super) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
     let count = to_u64(keys.len());
     let shown = format!("{} written to {}", counted(count, "key"), dir.display());
     context.output.result(&serde_json::json!({ "keys": count }), || shown)
+}
+
+/// Refuses a pattern that matches no key. With a typing error in it, the secret that it was meant for would be written into the folder.
+fn check_patterns(ignore: &[String], entries: &[KvEntry], dir: &Path) -> anyhow::Result<()> {
+    for pattern in ignore {
+        let scope = Scope::parse(&extended(EMPTY_MANIFEST, &[], std::slice::from_ref(pattern))?, dir)?;
+        ensure!(
+            entries.iter().any(|entry| scope.ignores(entry.name())),
+            "--ignore {pattern} matches no key, so nothing was written; for a key that does not exist yet, add the \
+             pattern to {MANIFEST} afterwards"
+        );
+    }
+    Ok(())
 }
 
 fn prefix_of(name: &str) -> String {
@@ -111,7 +125,8 @@ fn write_files(root: &Path, keys: &Keys, more: &Path) -> anyhow::Result<()> {
     let mut spellings = HashMap::new();
     for (key, value) in keys {
         if let Some(line) = before.get(key) {
-            ensure!(line == value, "{} has another value of {} already", more.display(), String::from_utf8_lossy(key));
+            let key = String::from_utf8_lossy(key);
+            ensure!(line == value, "{} has another value of {key} already; remove that line first", more.display());
             continue;
         }
         let below = [key.as_slice(), b"/"].concat();
@@ -148,6 +163,7 @@ fn path_of(key: &[u8]) -> Option<&str> {
     let is_name = |name: &str| {
         !name.is_empty()
             && !is_stray(name)
+            && name != MANIFEST
             // Git refuses this name, which stands for `.git` on Windows.
             && !name.eq_ignore_ascii_case("git~1")
             && name.len() <= NAME_BYTES_MAX

@@ -8,7 +8,7 @@ use konsul_api::text::shown_name;
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use proptest::sample::select;
-use proptest::test_runner::{Config, TestRunner};
+use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -118,7 +118,8 @@ fn check(node: &Node, case: &Case) {
 fn apply_changes_exactly_what_its_plan_shows() {
     let cluster = Cluster::start(1);
     let config = Config { cases: 40, max_shrink_iters: 100, failure_persistence: None, ..Config::default() };
-    let checked = TestRunner::new(config).run(&cases(), |case| {
+    let seeded = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
+    let checked = TestRunner::new_with_rng(config, seeded).run(&cases(), |case| {
         check(&cluster.nodes[0], &case);
         Ok(())
     });
