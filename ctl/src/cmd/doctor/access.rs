@@ -26,16 +26,16 @@ pub(super) async fn look(settings: &Settings, is_agent: bool, context: &Context)
         let remedy = "set https.listen for clients on other hosts, and http.listen to 127.0.0.1:8500";
         return Some(warning(CHECK, found, remedy));
     }
-    // The refusals that an agent could read are those of the server.
+    // The refusals that an agent could read are those of the servers.
     if now.mode == Mode::On || is_agent {
         return Some(ok(CHECK, now.mode.word()));
     }
     // Without the right to read refusals, the finding shows at least the mode.
     let refusals: Vec<Refusal> = context.client.get("/v1/acl/refusals").await.unwrap_or_default();
     Some(if refusals.is_empty() {
-        ok(CHECK, "watched: this node has received no request that it would refuse")
+        ok(CHECK, "watched: the servers that answer would have refused no request")
     } else {
-        let found = format!("watched: clients of this node lack {} rights", refusals.len());
+        let found = format!("watched: clients lack {} permissions", refusals.len());
         warning(
             CHECK,
             found,
