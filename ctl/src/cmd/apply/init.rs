@@ -55,7 +55,9 @@ pub(super) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
 /// Refuses a pattern that matches no key. With a typing error in it, the secret that it was meant for would be written into the folder.
 fn check_patterns(ignore: &[String], entries: &[KvEntry], dir: &Path) -> anyhow::Result<()> {
     for pattern in ignore {
-        let scope = Scope::parse(&extended(EMPTY_MANIFEST, &[], std::slice::from_ref(pattern))?, dir)?;
+        // The empty prefix contains every key.
+        let manifest = extended(EMPTY_MANIFEST, &[String::new()], std::slice::from_ref(pattern))?;
+        let scope = Scope::parse(&manifest, dir)?;
         ensure!(
             entries.iter().any(|entry| scope.ignores(entry.name())),
             "--ignore {pattern} matches no key, so nothing was written; for a key that does not exist yet, add the \
