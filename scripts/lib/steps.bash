@@ -35,6 +35,7 @@ declare -A NEEDS=(
   [release]="$PACKS bats jq ip python3 curl gpg zstd apt-ftparchive createrepo_c dnf cmark-gfm mandoc update-ca-certificates umoci"
 )
 NEEDS[cluster]=${NEEDS[faults]}
+NEEDS[deploy]=${NEEDS[hosts]}
 # The Debian packages of the programs that have another name.
 declare -A PACKAGE_OF=(
   [amtool]=prometheus-alertmanager
@@ -71,7 +72,8 @@ step_fmt() { cargo fmt --all --check; }
 step_build() { run_tests --no-run && run_tests --no-run --test '*'; }
 step_tidy() { run_tests --test tidy; }
 step_clippy() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --lib --bins --examples --test '*'; }
-step_plain() { cargo clippy --no-default-features --lib --bins --locked -- -D warnings; }
+# A test is among the targets, because tests enable more features of the dependencies, which are then not compiled again.
+step_plain() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --no-default-features --test catalog; }
 step_unit() { run_tests --lib --bins --test cli --test wire --test tidy; }
 step_test() { run_tests; }
 step_faults() { run_tests --test faults --test surface --test systemd --test discovery; }
@@ -132,7 +134,12 @@ step_runbooks() {
     in_own_network runbooks/tests/run
 }
 install_cargo_deny() {
+  local prefix=$PWD/target/cargo-deny
+  PATH=$PATH:$prefix/bin
   ! command -v cargo-deny >/dev/null || return 0
+  if command -v micromamba >/dev/null; then
+    micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge cargo-deny && return
+  fi
   echo "scripts/test: cargo-deny is missing; building it once takes two minutes"
   # Built without optimisation, because it runs only for a second.
   CARGO_PROFILE_DEV_DEBUG=0 CARGO_INCREMENTAL=0 cargo install cargo-deny --locked --debug
@@ -169,11 +176,12 @@ step_agents() { run_tests --test faults -- many_agents agent_upgrade --ignored -
 packages_twice() {
   local once=$1 again=$1-again between=$2
   shift 2
+  # The second run may have to wait for a step that compiles, so the linters come before it.
   scripts/package --out "$once" "$@" &&
+    packaging/tests/lint "$once" &&
     $between &&
     scripts/package --out "$again" "$@" &&
-    diff <(cd "$once" && sha256sum ./*) <(cd "$again" && sha256sum ./*) &&
-    packaging/tests/lint "$once"
+    diff <(cd "$once" && sha256sum ./*) <(cd "$again" && sha256sum ./*)
 }
 step_package() { packages_twice target/package/test true --profile test; }
 # Removes only the crates of this workspace. A complete second build would take as long as all other steps.
@@ -194,7 +202,8 @@ step_clients() {
   daemon/tests/clients/run &&
     daemon/tests/clients/run --agent consul_cli haproxy npm_consul
 }
-step_hosts() {
+# on_hosts FILE...: runs these tests of the packages.
+on_hosts() {
   [[ $EUID -eq 0 ]] || skip "needs root"
   grep --quiet overlay /proc/filesystems || skip "no overlay file systems here"
   unshare --net true 2>/dev/null || skip "no network namespaces here"
@@ -202,5 +211,7 @@ step_hosts() {
     export PACKAGES=$PWD/target/package/test
     grep --quiet '^package *ok ' "$SUMMARY" || scripts/package --profile test || return
   fi
-  bats --timing packaging/tests/{hosts,packages,agents,beside,ansible,image}.bats
+  bats --timing "$@"
 }
+step_hosts() { on_hosts packaging/tests/{hosts,packages,agents,beside}.bats; }
+step_deploy() { on_hosts packaging/tests/{image,ansible}.bats; }
