@@ -76,7 +76,8 @@ step_clippy() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run
 step_plain() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run --no-default-features --test catalog; }
 step_unit() { run_tests --lib --bins --test cli --test wire --test tidy; }
 step_test() { run_tests; }
-step_faults() { run_tests --test faults --test surface --test systemd --test discovery; }
+# Some unit tests check more as root, and CI runs `cargo test` as an ordinary user.
+step_faults() { run_tests --test faults --test surface --test systemd --test discovery && run_tests --lib --bins -- root; }
 step_cluster() { run_tests --test cluster --test faults; }
 
 # Runs a command as root in a separate network namespace, where no port is in use and packets may be filtered.

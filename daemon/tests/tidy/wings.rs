@@ -37,7 +37,7 @@ fn routes_are_defined_in_their_wing() {
 }
 
 #[test]
-fn only_the_dispatch_uses_routes_and_the_proxy_uses_only_the_protocol() {
+fn each_wing_uses_only_what_its_row_in_the_architecture_names() {
     let mut wrong = Vec::new();
     for (module, source) in daemon_sources() {
         let Some(own) = part_of_http(&module) else { continue };
@@ -45,7 +45,8 @@ fn only_the_dispatch_uses_routes_and_the_proxy_uses_only_the_protocol() {
             let Some(used) = part_of_http(&import.path) else { continue };
             let reaches_into_routes = used == "routes" && !CALLERS_OF_ROUTES.contains(&own);
             let leaves_the_proxy = own == "proxy" && !BELOW_THE_PROXY.contains(&used);
-            if reaches_into_routes || leaves_the_proxy {
+            let route_uses_the_proxy = own == "routes" && used == "proxy";
+            if reaches_into_routes || leaves_the_proxy || route_uses_the_proxy {
                 wrong.push(format!("{}:{line}: `{own}` uses `{used}`", source.path));
             }
         }
