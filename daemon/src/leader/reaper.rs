@@ -33,7 +33,7 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
 #[derive(Debug, Default)]
 struct Critical(BTreeMap<Failure, Timestamp>);
 
-/// One uninterrupted period in which a check is critical. A check that has passed or was registered anew between two searches has another one.
+/// One uninterrupted period in which a check is critical. A check that has passed or was registered again between two searches has another one.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Failure {
     node: String,

@@ -1,6 +1,6 @@
 //! The connections of a host without a server to the servers of its cluster: HTTP/1.1 over TLS.
 //!
-//! All requests use the same server until it does not answer any more, or until another one has a leader and it has none. Apart from that,
+//! All requests use the same server until it stops answering, or until another one has a leader and it has none. Apart from that,
 //! this module does not depend on the meaning of the requests.
 
 mod connection;

@@ -5,7 +5,7 @@ use std::time::Duration;
 /// An answer of a server shows for this time that it is there.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// What this host reaches of its cluster.
+/// The part of its cluster that this host reaches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
     /// No server with a leader has answered since the start, and no other server answers now.

@@ -51,7 +51,7 @@ pub(super) struct LeftOut {
 /// The content of a folder.
 #[derive(Debug, Default)]
 pub(super) struct Folder {
-    /// What its manifest names. Without one, the topmost folders with a key in them.
+    /// The prefixes in its manifest. Without one, the topmost directories that contain a key.
     pub(super) scope: Scope,
     pub(super) keys: BTreeMap<Vec<u8>, Value>,
     pub(super) rights: BTreeMap<Subject, RightsFile>,

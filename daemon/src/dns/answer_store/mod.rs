@@ -27,7 +27,7 @@ pub(super) const UNUSED_MAX: Duration = Duration::from_secs(600);
 /// all their queries, just when the other servers have to accept them.
 const BRIDGED_MAX: Duration = Duration::from_secs(3);
 
-/// What this host knows of its cluster at one moment.
+/// The view that this host has of its cluster at one time.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Moment {
     pub(super) now: Instant,

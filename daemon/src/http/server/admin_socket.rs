@@ -60,7 +60,7 @@ pub fn bind(path: &Path) -> Result<UnixListener, AdminSocketError> {
 }
 
 /// Returns the client for a process that has connected. The program of a check has the user of this node, and so access to the socket, but it
-/// is no administrator. It is served like a client of the HTTP port, because `konsulctl` prefers this socket.
+/// is not an administrator. It is served like a client of the HTTP port, because `konsulctl` prefers this socket.
 pub(super) fn client(process: Process) -> Client {
     if may_be_of_check(process.uid, process.pid) {
         Client::Remote((Ipv4Addr::LOCALHOST, 0).into())
