@@ -90,6 +90,7 @@ impl ArchiveError {
                 | StateError::OpenTable { .. }
                 | StateError::Table { .. }
                 | StateError::Commit { .. }
+                | StateError::Damaged { .. }
                 | StateError::TooMuchToUndo
                 | StateError::NotEmpty { .. } => ArchiveFault::Host,
             },

@@ -3,7 +3,7 @@
 use crate::codec::DecodeError;
 use crate::fields::fields;
 use crate::proposal::{LogCommand, done, proposal};
-use crate::records::Record;
+use crate::scan::Record;
 use crate::schema::{SM, sm};
 use crate::version::VERSION_MIN;
 use crate::writes::Writes;

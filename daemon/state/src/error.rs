@@ -42,6 +42,8 @@ pub enum StateError {
         #[source]
         source: DecodeError,
     },
+    #[error("the state is damaged: {what}")]
+    Damaged { what: &'static str },
     #[error("a transaction changes more than can be undone")]
     TooMuchToUndo,
     #[error("this version does not support table {table}: upgrade this node")]
@@ -77,6 +79,7 @@ impl StateError {
             | StateError::OpenTable { .. }
             | StateError::Table { .. }
             | StateError::Commit { .. }
+            | StateError::Damaged { .. }
             | StateError::TooMuchToUndo
             | StateError::Order { .. }
             | StateError::NotEmpty { .. } => false,

@@ -2,10 +2,11 @@
 
 use crate::StateError;
 use crate::author::{By, Keep};
+use crate::checksum::WriteTxn;
 use crate::codec::{Reader, Writer};
 use crate::fields::{Decode, Encode, encoded, fields};
 use crate::schema::{SM, Tables, sm};
-use heed::{RoTxn, RwTxn};
+use heed::RoTxn;
 
 /// The time after which a spent unit is available again: 200 units per second.
 const UNIT_MS: u64 = 5;
@@ -87,7 +88,7 @@ impl HistoryState {
         self.keep = by.keep;
     }
 
-    pub(crate) fn store(&self, tables: &Tables, txn: &mut RwTxn<'_>) -> Result<(), StateError> {
+    pub(crate) fn store(&self, tables: &Tables, txn: &mut WriteTxn<'_>) -> Result<(), StateError> {
         if self.usage == self.stored {
             return Ok(());
         }

@@ -3,10 +3,11 @@
 //! One record contains all indexes. A batch reads it once, and writes it once if an index has changed.
 
 use crate::StateError;
+use crate::checksum::WriteTxn;
 use crate::codec::{DecodeError, Reader, Writer};
 use crate::schema::{KV, SM, TABLES, TOMBSTONES, Tables, position, sm, table_of_number};
 use crate::table::TableId;
-use heed::{RoTxn, RwTxn};
+use heed::RoTxn;
 
 /// The record format with the indexes of `kv` and `tombstones` and the floor.
 const KEYS_ONLY: u8 = 1;
@@ -36,7 +37,7 @@ impl TableIndexes {
         }
     }
 
-    pub(crate) fn store(&self, tables: &Tables, txn: &mut RwTxn<'_>) -> Result<(), StateError> {
+    pub(crate) fn store(&self, tables: &Tables, txn: &mut WriteTxn<'_>) -> Result<(), StateError> {
         tables.at(SM).put(txn, sm::INDEXES, &self.encode())
     }
 

@@ -1,17 +1,19 @@
 //! Opens a store: creates missing tables, and refuses the data of a newer program.
 
+use crate::checksum::Root;
 use crate::schema::{FORMAT, SM, TABLES, Tables, check_format, sm};
 use crate::store::Store;
 use crate::{StateError, version};
 use heed::types::Bytes;
 use heed::{CommitOrAbort, Env, WithoutTls};
 use std::convert::Infallible;
+use std::sync::Arc;
 
 impl Store {
     /// Opens the tables and creates missing ones. The environment needs `max_dbs` >= 64.
     pub fn open(env: Env<WithoutTls>) -> Result<Store, StateError> {
-        let tables = create_tables(&env)?;
-        let store = Store { env, tables };
+        let (root, tables) = create_tables(&env)?;
+        let store = Store { env, tables, root, damage: Arc::default() };
         check_or_write_format(&store)?;
         version::check(store.view()?.cluster_version()?)?;
         Ok(store)
@@ -30,7 +32,7 @@ fn check_or_write_format(store: &Store) -> Result<(), StateError> {
         }
     }
     store.tables.at(SM).put(&mut txn, sm::FORMAT, &[FORMAT])?;
-    txn.commit().map_err(|source| StateError::Commit { source })
+    txn.commit()
 }
 
 /// Passes the error of the failed table through heed's closure.
@@ -42,7 +44,7 @@ impl From<heed::Error> for OpenFailed {
     }
 }
 
-fn create_tables(env: &Env<WithoutTls>) -> Result<Tables, StateError> {
+fn create_tables(env: &Env<WithoutTls>) -> Result<(Root, Tables), StateError> {
     let txn = env.write_txn().map_err(|source| StateError::Begin { kind: "write", source })?;
     let opened = env.create_databases_and_commit(txn, |opener, txn| {
         let mut handles = Vec::with_capacity(TABLES.len());
@@ -51,10 +53,11 @@ fn create_tables(env: &Env<WithoutTls>) -> Result<Tables, StateError> {
             handles.push(handle.map_err(|source| OpenFailed(StateError::OpenTable { table: table.name, source }))?);
         }
         let handles: [_; TABLES.len()] = handles.try_into().expect("one handle for each table");
-        Ok::<_, OpenFailed>(CommitOrAbort::<_, Infallible>::Commit(handles))
+        let root = opener.create_database::<Bytes, Bytes>(txn, None)?;
+        Ok::<_, OpenFailed>(CommitOrAbort::<_, Infallible>::Commit((root, handles)))
     });
     match opened {
-        Ok(CommitOrAbort::Commit(handles)) => Ok(Tables(handles)),
+        Ok(CommitOrAbort::Commit((root, handles))) => Ok((root, Tables(handles))),
         Ok(CommitOrAbort::Abort(never)) => match never {},
         Err(OpenFailed(error)) => Err(error),
     }

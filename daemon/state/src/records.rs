@@ -1,6 +1,8 @@
 //! Converts the whole state to a stream of records, and loads such a stream. Snapshots use this.
 
+use crate::checksum::WriteTxn;
 use crate::codec::DecodeError;
+use crate::scan::Record;
 use crate::schema::{
     ACL_BINDINGS, ACL_METHODS, ACL_POLICIES, ACL_ROLES, ACL_TOKENS, AGENTS, AUDIT, CHECKS, EVENTS, FORMAT, JOIN_TOKENS,
     KV, KV_CHANGES, LOCK_INDEXES, MEMBERS, NODES, PREPARED_QUERIES, RECORDS, SERVICES, SESSIONS, SM, TABLES,
@@ -13,22 +15,10 @@ use crate::{
     AclBinding, AclMethod, AclPolicy, AclRole, AclToken, AgentHost, Check, Event, Index, Node, PreparedQuery, Service,
     Session, StateError, Times, View, audit, cluster_record, join_token, kv, lock, members, rows, version,
 };
-use heed::RwTxn;
 
 /// The size of a [`Loader`]'s transactions, which limits their memory.
 const COMMIT_RECORDS: u64 = 20_000;
 const COMMIT_BYTES: usize = 8 << 20;
-
-/// A record of a table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Record<'a> {
-    /// The number of the table, which never changes.
-    pub table: u8,
-    /// The stored key.
-    pub key: &'a [u8],
-    /// The stored value.
-    pub value: &'a [u8],
-}
 
 impl Record<'_> {
     /// Returns the times of the last command, if this is the record that contains them.
@@ -39,17 +29,6 @@ impl Record<'_> {
 }
 
 impl View {
-    /// Calls `each` for every record, ordered by table and key, until `each` fails.
-    pub fn records<E: From<StateError>>(&self, mut each: impl FnMut(Record<'_>) -> Result<(), E>) -> Result<(), E> {
-        for id in TABLES {
-            for record in self.store.tables.at(id).under(&self.txn, &[])? {
-                let (key, value) = record?;
-                each(Record { table: id.number, key, value })?;
-            }
-        }
-        Ok(())
-    }
-
     /// Calls `each` for every record of a state whose log continues at `next`. Clients may have seen indexes and lock indexes of a lost log
     /// that this state never had. Every lock that is acquired later therefore gets a lock index above `next`. This is sufficient, because a
     /// lock index is never higher than the index of its log entry.
@@ -84,7 +63,7 @@ impl View {
 /// store is unusable. Fill a new store, and switch to it when it is complete.
 pub struct Loader<'s> {
     store: &'s Store,
-    txn: Option<RwTxn<'s>>,
+    txn: Option<WriteTxn<'s>>,
     last: Option<(TableId, Vec<u8>)>,
     records: u64,
     uncommitted_records: u64,
@@ -119,7 +98,7 @@ impl<'s> Loader<'s> {
         self.uncommitted_records += 1;
         self.uncommitted_bytes += record.key.len() + record.value.len();
         if self.uncommitted_records >= COMMIT_RECORDS || self.uncommitted_bytes >= COMMIT_BYTES {
-            txn.commit().map_err(|source| StateError::Commit { source })?;
+            txn.commit()?;
             self.uncommitted_records = 0;
             self.uncommitted_bytes = 0;
         } else {
@@ -137,7 +116,7 @@ impl<'s> Loader<'s> {
         if self.store.tables.at(SM).get(&txn, sm::FORMAT)?.is_none() {
             return Err(StateError::Format { found: 0, known: u64::from(FORMAT) });
         }
-        txn.commit().map_err(|source| StateError::Commit { source })?;
+        txn.commit()?;
         Ok(self.records)
     }
 

@@ -1,14 +1,19 @@
 //! The tables of one LMDB environment.
 
 use crate::StateError;
+use crate::checksum::{Root, WriteTxn};
 use crate::schema::Tables;
-use heed::{Env, RwTxn, WithoutTls};
+use heed::{Env, WithoutTls};
+use std::error::Error as _;
+use std::sync::{Arc, OnceLock};
 
 /// The tables of one LMDB environment. It is cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Store {
     pub(crate) env: Env<WithoutTls>,
     pub(crate) tables: Tables,
+    pub(crate) root: Root,
+    pub(crate) damage: Arc<OnceLock<String>>,
 }
 
 impl Store {
@@ -17,7 +22,22 @@ impl Store {
         &self.env
     }
 
-    pub(crate) fn write_txn(&self) -> Result<RwTxn<'_>, StateError> {
-        self.env.write_txn().map_err(|source| StateError::Begin { kind: "write", source })
+    /// Returns the first damage that a scan of all records has found. The store must then be replaced.
+    pub fn damage(&self) -> Option<&str> {
+        self.damage.get().map(String::as_str)
+    }
+
+    /// Records the error of a scan as damage, and returns it.
+    pub(crate) fn damaged(&self, error: StateError) -> StateError {
+        self.damage.get_or_init(|| match error.source() {
+            Some(source) => format!("{error}: {source}"),
+            None => error.to_string(),
+        });
+        error
+    }
+
+    pub(crate) fn write_txn(&self) -> Result<WriteTxn<'_>, StateError> {
+        let begun = self.env.write_txn().map_err(|source| StateError::Begin { kind: "write", source })?;
+        WriteTxn::new(begun, self.root)
     }
 }

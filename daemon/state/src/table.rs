@@ -1,9 +1,10 @@
-//! One open table, which maps bytes to bytes. The error of a failed operation names the table.
+//! One open table, which maps bytes to bytes. The error of a failed operation names the table. Each write also changes the checksum.
 
 use crate::StateError;
+use crate::checksum::WriteTxn;
 use crate::codec::DecodeError;
 use heed::types::Bytes;
-use heed::{Database, PutFlags, RoTxn, RwTxn};
+use heed::{Database, PutFlags, RoTxn};
 use std::io::{self, Write};
 use std::ops::Bound;
 
@@ -55,34 +56,40 @@ impl Table {
         Ok(found.filter(|(found, _)| *found == key))
     }
 
-    pub(crate) fn put(self, txn: &mut RwTxn<'_>, key: &[u8], value: &[u8]) -> Result<(), StateError> {
-        self.db.put(txn, key, value).map_err(self.failed("put"))
+    pub(crate) fn put(self, txn: &mut WriteTxn<'_>, key: &[u8], value: &[u8]) -> Result<(), StateError> {
+        self.put_parts(txn, key, &[value])
     }
 
     /// Writes `parts` one after the other directly into the page, without a buffer.
-    pub(crate) fn put_parts(self, txn: &mut RwTxn<'_>, key: &[u8], parts: &[&[u8]]) -> Result<(), StateError> {
+    pub(crate) fn put_parts(self, txn: &mut WriteTxn<'_>, key: &[u8], parts: &[&[u8]]) -> Result<(), StateError> {
         let size = parts.iter().map(|p| p.len()).sum();
         let fill = |space: &mut heed::ReservedSpace<'_>| -> io::Result<()> {
             parts.iter().try_for_each(|part| space.write_all(part))
         };
-        self.db.put_reserved(txn, key, size, fill).map_err(self.failed("put"))
+        // A new key takes one search of the tree, and an existing one takes two.
+        if let Some(old) = self.db.get_or_put_reserved(&mut txn.raw, key, size, fill).map_err(self.failed("put"))? {
+            txn.checksum.subtract(self.id.number, key, old);
+            self.db.put_reserved(&mut txn.raw, key, size, fill).map_err(self.failed("put"))?;
+        }
+        txn.checksum.add(self.id.number, key, parts);
+        Ok(())
     }
 
     /// Appends a record after the last key. A key that is not greater is an error.
-    pub(crate) fn append(self, txn: &mut RwTxn<'_>, key: &[u8], value: &[u8]) -> Result<(), StateError> {
-        self.db.put_with_flags(txn, PutFlags::APPEND, key, value).map_err(self.failed("append"))
+    pub(crate) fn append(self, txn: &mut WriteTxn<'_>, key: &[u8], value: &[u8]) -> Result<(), StateError> {
+        txn.checksum.add(self.id.number, key, &[value]);
+        self.db.put_with_flags(&mut txn.raw, PutFlags::APPEND, key, value).map_err(self.failed("append"))
     }
 
     /// Returns whether there was a record. LMDB refuses an empty key, and a committed command must never fail.
-    pub(crate) fn delete(self, txn: &mut RwTxn<'_>, key: &[u8]) -> Result<bool, StateError> {
-        if key.is_empty() {
-            return Ok(false);
-        }
-        self.db.delete(txn, key).map_err(self.failed("delete"))
+    pub(crate) fn delete(self, txn: &mut WriteTxn<'_>, key: &[u8]) -> Result<bool, StateError> {
+        let Some(old) = self.get(&txn.raw, key)? else { return Ok(false) };
+        txn.checksum.subtract(self.id.number, key, old);
+        self.db.delete(&mut txn.raw, key).map_err(self.failed("delete"))
     }
 
-    pub(crate) fn clear(self, txn: &mut RwTxn<'_>) -> Result<(), StateError> {
-        self.db.clear(txn).map_err(self.failed("clear"))
+    pub(crate) fn clear(self, txn: &mut WriteTxn<'_>) -> Result<(), StateError> {
+        self.delete_under(txn, &[])
     }
 
     /// Returns the number of records. LMDB stores this number, so the table is not scanned.
@@ -151,15 +158,19 @@ impl Table {
         Ok(iter.map(move |record| record.map_err(self.failed("scan"))).take_while(inside))
     }
 
-    /// Deletes every record whose key starts with `prefix`, in one pass and without lookups.
-    pub(crate) fn delete_under(self, txn: &mut RwTxn<'_>, prefix: &[u8]) -> Result<(), StateError> {
+    /// Deletes every record whose key starts with `prefix`, without a lookup for each.
+    pub(crate) fn delete_under(self, txn: &mut WriteTxn<'_>, prefix: &[u8]) -> Result<(), StateError> {
+        for record in self.under(&txn.raw, prefix)? {
+            let (key, value) = record?;
+            txn.checksum.subtract(self.id.number, key, value);
+        }
         if prefix.is_empty() {
-            return self.clear(txn);
+            return self.db.clear(&mut txn.raw).map_err(self.failed("clear"));
         }
         let end = after_prefix(prefix);
         let to = end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let range: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Included(prefix), to);
-        self.db.delete_range(txn, &range).map_err(self.failed("delete range")).map(|_count| ())
+        self.db.delete_range(&mut txn.raw, &range).map_err(self.failed("delete range")).map(|_count| ())
     }
 }
 

@@ -4,12 +4,12 @@
 //! writes step by step, because a step can end sessions and thereby change the data that the next step reads. If a step fails, the
 //! overwritten records are restored from here.
 
+use crate::checksum::WriteTxn;
 use crate::history_state::Usage;
 use crate::indexes::TableIndexes;
 use crate::schema::Tables;
 use crate::table::TableId;
 use crate::{Changes, StateError};
-use heed::RwTxn;
 
 /// The largest size of the records that are kept for undoing.
 pub(crate) const UNDO_BYTES_MAX: usize = 64 << 20;
@@ -48,7 +48,7 @@ impl Undo {
     pub(crate) fn put_back(
         self,
         tables: &Tables,
-        txn: &mut RwTxn<'_>,
+        txn: &mut WriteTxn<'_>,
         changes: &mut Changes,
     ) -> Result<(), StateError> {
         for (table, key, old) in self.records.into_iter().rev() {

@@ -1,6 +1,7 @@
 //! The state of a running batch: the write transaction, the table indexes, and the changes.
 
 use crate::changes::Watched;
+use crate::checksum::WriteTxn;
 use crate::fields::encoded;
 use crate::history_state::HistoryState;
 use crate::indexes::TableIndexes;
@@ -10,12 +11,11 @@ use crate::table::TableId;
 use crate::times::Times;
 use crate::undo::Undo;
 use crate::{Changes, StateError};
-use heed::RwTxn;
 
 /// A write transaction and its changes so far.
 pub(crate) struct Writes<'s> {
     pub(crate) tables: Tables,
-    pub(crate) txn: RwTxn<'s>,
+    pub(crate) txn: WriteTxn<'s>,
     pub(crate) indexes: TableIndexes,
     /// The number of tombstones. If it is zero, a write of a new key does not look for one.
     pub(crate) tombstone_count: u64,
@@ -131,7 +131,7 @@ impl<'s> Writes<'s> {
             self.tables.at(SM).put(&mut self.txn, sm::TIMES, &encoded(&self.times))?;
         }
         self.history.store(&self.tables, &mut self.txn)?;
-        self.txn.commit().map_err(|source| StateError::Commit { source })?;
+        self.txn.commit()?;
         Ok(self.changes)
     }
 }

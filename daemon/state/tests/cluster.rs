@@ -286,6 +286,7 @@ fn a_store_of_a_version_without_these_tables_opens_and_accepts_writes() {
     txn.commit().unwrap();
 
     let store = Store::open(env).unwrap();
+    store.reset_checksum(|_| ()).unwrap();
     assert_eq!(store.view().unwrap().digest().unwrap(), digest);
     assert!(store.view().unwrap().join_tokens().unwrap().is_empty());
     let mut batch = store.batch().unwrap();

@@ -10,6 +10,7 @@ use konsul_state::{
     Loader, Outcome, Part, Record, Restore, StagedEntry, StateError, Store, TXN_RESULT_BYTES_MAX, TxnOp, TxnResult,
     UpgradeCluster, VERSION_MAX,
 };
+use std::os::unix::fs::FileExt;
 
 fn set<'a>(key: &'a [u8], value: &'a [u8]) -> KvWrite<'a> {
     KvWrite::Set { key, value, flags: 0 }
@@ -545,4 +546,39 @@ fn results_beyond_the_limit_are_not_collected_and_the_transaction_is_applied_all
     let answered = members.iter().filter(|member| matches!(member, Outcome::Txn(Ok(_)))).count();
     assert_eq!((answered, members.len()), (63, 70));
     assert!(batch.result_bytes() > 63 << 20);
+}
+
+/// A key also stands in branch pages, which only lookups read. Damage in a copy that a commit has left behind does no harm.
+#[test]
+fn a_damaged_key_fails_the_scan_unless_every_lookup_is_still_right() {
+    let node = TestStore::new();
+    let keys: Vec<String> = (0..200).map(|number| format!("key/{number:03}")).collect();
+    let mut batch = node.store.batch().unwrap();
+    for (index, key) in (1..).zip(&keys) {
+        let set = Command::Kv(KvWrite::Set { key: key.as_bytes(), value: &[7; 100], flags: 0 });
+        batch.apply(Index::new(index), &encoded(&set)).unwrap();
+    }
+    batch.commit().unwrap();
+    let view = node.store.view().unwrap();
+    view.verify().unwrap();
+    assert_eq!(node.store.damage(), None);
+
+    let path = node.dir.path().join("data.mdb");
+    let content = std::fs::read(&path).unwrap();
+    let file = std::fs::File::options().write(true).open(&path).unwrap();
+    let mut found = std::collections::BTreeSet::new();
+    for (at, _) in (0u64..).zip(content.windows(4)).filter(|(_, bytes)| bytes == b"key/") {
+        for wrong in [b"a", b"z"] {
+            file.write_all_at(wrong, at).unwrap();
+            match view.verify() {
+                Ok(()) => assert!(keys.iter().all(|key| view.kv_get(key.as_bytes()).unwrap().0.is_some()), "at {at}"),
+                Err(error) => drop(found.insert(error.to_string())),
+            }
+        }
+        file.write_all_at(b"k", at).unwrap();
+    }
+    for how in ["a lookup does not find", "out of order", "do not match their checksum"] {
+        assert!(found.iter().any(|error| error.contains(how)), "{how}: {found:?}");
+    }
+    assert!(node.store.damage().is_some());
 }

@@ -1,6 +1,7 @@
 //! Damaged bytes on the disk, and disks that are restored to an older state.
 
 mod restored_disk;
+mod state;
 
 use crate::support::node::tail;
 use crate::support::wait::so;
@@ -8,7 +9,6 @@ use crate::support::workload::read_all;
 use crate::support::{Cluster, Node, Options, Writers, check_writes, wait_until};
 use std::fs;
 use std::os::unix::fs::FileExt;
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 
 /// Writes a key, and returns when it is committed.
@@ -31,14 +31,15 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
 
 /// Flips a bit at every position where the file contains these bytes, because LMDB leaves old copies of pages behind.
 pub(crate) fn flip(path: &Path, bytes: &[u8]) {
-    let mut content = fs::read(path).unwrap();
+    let content = fs::read(path).unwrap();
     let places: Vec<usize> =
         content.windows(bytes.len()).enumerate().filter(|(_, w)| *w == bytes).map(|(at, _)| at).collect();
     assert!(!places.is_empty(), "{} does not hold the value", path.display());
+    // The file keeps its length, because a running node may have mapped it.
+    let file = fs::File::options().write(true).open(path).unwrap();
     for at in places {
-        content[at] ^= 0x10;
+        file.write_all_at(&[content[at] ^ 0x10], u64::try_from(at).unwrap()).unwrap();
     }
-    fs::write(path, content).unwrap();
 }
 
 /// Flips a bit in the log at every position that contains these bytes.
@@ -115,23 +116,6 @@ fn a_leader_replaces_its_damaged_snapshot_when_a_member_refuses_it() {
         let damaged = |node: &Node| node.metric("konsul_raft_snapshot_damaged_total", "").unwrap();
         assert!(cluster.nodes.iter().any(|node| damaged(node) > 0.0));
     }
-}
-
-#[test]
-fn a_state_that_ends_the_process_by_a_signal_is_rebuilt_at_the_next_start() {
-    let cluster = Cluster::start(1);
-    let node = &cluster.nodes[0];
-    put(node, "kept", b"value");
-    assert_eq!(read_all(node, "kept")["kept"], b"value");
-    // The two first pages remain, so that the file can still be opened.
-    let file = fs::File::options().write(true).open(node.state_dir.join("gen-1/data.mdb")).unwrap();
-    file.set_len(u64::try_from(2 * rustix::param::page_size()).unwrap()).unwrap();
-    drop(node.get("/v1/kv/kept"));
-    assert_eq!(node.ended().signal(), Some(rustix::process::Signal::BUS.as_raw()));
-    node.wait_log(&["it is rebuilt at the next start"]);
-    node.start();
-    cluster.wait_healthy();
-    assert_eq!(read_all(node, "kept")["kept"], b"value");
 }
 
 #[test]

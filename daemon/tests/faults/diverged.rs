@@ -1,4 +1,4 @@
-//! A node whose state differs from that of the others because of damaged bytes on its disk. The cluster detects it, fences it, and restores
+//! A node whose state differs from that of the others although it matches its checksum. The cluster detects it, fences it, and restores
 //! it.
 
 use crate::damage::flip;
@@ -33,10 +33,13 @@ fn compare(node: &Node) -> CompareAnswer {
     reply.json()
 }
 
-/// Flips a bit of the value in the state of a stopped node. After a clean shutdown, the node trusts this state.
+/// Flips a bit of the value in the state of a stopped node. The node takes the state for that of a version without checksums, and accepts it.
 fn damage(node: &Node) {
     node.terminate();
     flip(&node.state_dir.join("gen-1/data.mdb"), MARKER.as_bytes());
+    let trust = node.state_dir.join("TRUST");
+    let text = std::fs::read_to_string(&trust).unwrap();
+    std::fs::write(trust, text.split_once("checksum=").unwrap().0).unwrap();
     node.start();
 }
 
@@ -122,7 +125,10 @@ fn a_damaged_state_is_found_and_fenced_and_built_again() {
         let (status, text) = marked(follower, "stale")?;
         so(status == 503 && text.contains("fenced"), format!("{status} {text}"))
     });
-    other.wait_log(&["the states of the members differ"]);
+    wait_until("the leader compares again", || {
+        let logs = leader.log_text() + &other.log_text();
+        so(logs.matches("the states of the members differ").count() >= 2, "only the first comparison")
+    });
     is_fenced(follower);
     follower.terminate();
     std::fs::remove_dir_all(&follower.state_dir).unwrap();

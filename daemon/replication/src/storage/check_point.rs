@@ -4,7 +4,6 @@
 //! takes a third of a second for a million keys. A separate thread does that, so that no write waits for it. A check point is skipped if
 //! two others are still in progress.
 
-use super::generation::{Generations, is_damage};
 use crate::telemetry::chain;
 use konsul_state::{Digest, Index, View};
 use std::io;
@@ -26,8 +25,8 @@ pub(super) struct CheckPoints {
 }
 
 impl CheckPoints {
-    /// Starts the thread, which ends when this value is dropped. It regularly reads the whole state, so it is the first to find damage.
-    pub(super) fn start(generations: Generations) -> io::Result<CheckPoints> {
+    /// Starts the thread, which ends when this value is dropped.
+    pub(super) fn start() -> io::Result<CheckPoints> {
         let (views, queue) = mpsc::sync_channel::<(Index, View)>(1);
         let (tell, newest) = watch::channel(None);
         std::thread::Builder::new().name("digest".to_owned()).spawn(move || {
@@ -38,11 +37,8 @@ impl CheckPoints {
                         tell.send_replace(Some(Taken { index, digest }));
                     }
                     Err(error) => {
-                        tracing::error!(index = index.get(), error = %chain(&error), "the state cannot be read \
-                                                                                      completely");
-                        if is_damage(&error) {
-                            generations.distrust(&chain(&error));
-                        }
+                        let error = chain(&error);
+                        tracing::error!(index = index.get(), error, "the state cannot be read completely");
                     }
                 }
             }

@@ -13,16 +13,22 @@
 //! After a failed flush it is unknown which pages are on disk: the kernel reports the loss once, and a second flush succeeds. So the first
 //! failure removes the `TRUST` file. Damaged content removes it as well, and so do SIGBUS and SIGSEGV, which a damaged page can cause.
 //!
+//! A state that can be trusted may still be damaged, so each start reads all of it and compares it with its [`Seal`].
+//!
 //! Each generation of the content has a directory of its own, `gen-<n>`, and the `TRUST` file names the one in use. To replace the content,
 //! a new directory is filled and synced, and then a new `TRUST` file is written. A crash leaves either the old content or the new one.
 
 use super::env::{self, EnvError, EnvOptions};
 use super::full_disk::{FullDisk, is_full, is_read_only};
 use super::read_ahead::ReadAhead;
+use super::seal::Seal;
 use crate::durable;
+use crate::metrics::StorageMetrics;
 use crate::telemetry::chain;
-use konsul_state::{StateError, Store};
+use konsul_api::number::to_u64;
+use konsul_state::{Record, StateError, Store};
 use rustix::fs::{AtFlags, StatxFlags};
+use rustix::io::Errno;
 use std::ffi::CString;
 use std::fs;
 use std::io;
@@ -34,6 +40,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 const TRUST: &str = "TRUST";
+const READ_STATE: &str = "read the state in";
 /// Room in the map beyond the limit of the state. The leader accepts no more writes when the state reaches its limit. Entries that are in
 /// the log by then must still be applied on every node, also where the file has more free pages or the limit is lower. A restore briefly
 /// holds both the old and the new content.
@@ -59,6 +66,13 @@ pub enum GenerationError {
         #[source]
         source: StateError,
     },
+    #[error("{path} has changed since the node stopped")]
+    Changed { path: PathBuf },
+    #[error("check the records of the state")]
+    Check {
+        #[source]
+        source: StateError,
+    },
     #[error("sync the state in {path}")]
     Sync {
         path: PathBuf,
@@ -72,7 +86,12 @@ impl GenerationError {
     fn is_damage(&self) -> bool {
         match self {
             GenerationError::Env { source: EnvError::Open { source, .. } } => env::is_damage(source),
-            GenerationError::Tables { source } => is_damage(source),
+            GenerationError::Tables { source } | GenerationError::Check { source } => is_damage(source),
+            GenerationError::Changed { .. } => true,
+            // The disk cannot read a sector. Another file gets other sectors.
+            GenerationError::File { op: READ_STATE, source, .. } => {
+                source.raw_os_error() == Some(Errno::IO.raw_os_error())
+            }
             GenerationError::File { .. }
             | GenerationError::Env { source: EnvError::MakeDir { .. } | EnvError::Lock { .. } }
             | GenerationError::Sync { .. } => false,
@@ -87,6 +106,7 @@ pub(super) fn is_damage(error: &StateError) -> bool {
         | StateError::OpenTable { source, .. }
         | StateError::Table { source, .. }
         | StateError::Commit { source } => env::is_damage(source),
+        StateError::Damaged { .. } => true,
         StateError::Record { .. } | StateError::Format { .. } => !error.is_of_a_newer_version(),
         StateError::Command { .. }
         | StateError::UnknownTable { .. }
@@ -159,6 +179,14 @@ pub(super) enum Distrust {
     Damaged(String),
 }
 
+/// The generation that the `TRUST` file names.
+#[derive(Debug, Clone, Copy)]
+struct Trusted {
+    number: u64,
+    /// `None`: a version without checksums has used it last. Such a version writes the file anew when it opens the state.
+    seal: Option<Seal>,
+}
+
 /// The place where a file system is mounted, as far as it is known.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Mount {
@@ -213,27 +241,58 @@ impl Generations {
         }))
     }
 
-    /// Opens the generation in use, if it can be trusted, and removes all others.
-    pub(super) fn open(&self) -> Result<Result<Generation, Distrust>, GenerationError> {
-        let trusted = self.read_trust()?;
-        let keep = trusted.as_ref().ok().map(|n| self.path(*n));
-        self.remove_others(keep.as_deref())?;
-        let number = match trusted {
-            Ok(number) => number,
+    /// Opens the generation in use, if it can be trusted and is not damaged, and removes all others. Otherwise it removes no
+    /// generation, because the caller does not know yet whether the state can be rebuilt.
+    pub(super) fn open(&self, metrics: &StorageMetrics) -> Result<Result<Generation, Distrust>, GenerationError> {
+        let trusted = match self.read_trust()? {
+            Ok(trusted) => trusted,
             Err(why) => return Ok(Err(why)),
         };
-        match self.open_dir(number) {
+        self.remove_others(Some(&self.path(trusted.number)))?;
+        match self.open_checked(trusted, metrics) {
             Ok(generation) => {
                 // From here on the generation is written to, so the mark of a clean stop must be removed before the first write.
-                self.trust(&generation, false)?;
+                self.trust(&generation, Seal::Records)?;
                 generation.trim();
                 Ok(Ok(generation))
             }
-            Err(error) if error.is_damage() => {
-                self.remove_others(None)?;
-                Ok(Err(Distrust::Damaged(chain(&error))))
-            }
+            Err(error) if error.is_damage() => Ok(Err(Distrust::Damaged(chain(&error)))),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Opens a generation, and compares it with its seal.
+    fn open_checked(&self, trusted: Trusted, metrics: &StorageMetrics) -> Result<Generation, GenerationError> {
+        let Trusted { number, seal } = trusted;
+        if let Some(seal @ Seal::File(_)) = seal {
+            let path = data_file(&self.path(number));
+            let found = Seal::of_file(&path, Some(metrics)).map_err(failed(READ_STATE, &path))?;
+            return if found == seal { self.open_dir(number) } else { Err(GenerationError::Changed { path }) };
+        }
+        // A damaged page can end the process in many ways, and the next start must not read it again.
+        let path = self.dir.join(TRUST);
+        durable::remove(&path).map_err(|source| failed("remove", &path)(io::Error::other(source)))?;
+        let generation = self.open_dir(number)?;
+        let store = generation.store();
+        let mut progress = metrics.recovering(env::file_bytes(store.env()));
+        let mut advance = |record: Record<'_>| progress.advance(to_u64(record.key.len() + record.value.len()));
+        let checked = match seal {
+            None => store.reset_checksum(advance),
+            Some(_) => store.view().and_then(|view| {
+                view.records(|record| {
+                    advance(record);
+                    Ok(())
+                })
+            }),
+        };
+        checked.map_err(|source| GenerationError::Check { source })?;
+        Ok(generation)
+    }
+
+    /// Distrusts the state if a scan has found damage in this generation.
+    pub(super) fn note_damage(&self, generation: &Generation) {
+        if let Some(why) = generation.store.damage() {
+            self.distrust(why);
         }
     }
 
@@ -275,7 +334,7 @@ impl Generations {
     /// Syncs a filled generation and makes it the one in use.
     pub(super) fn adopt(&self, generation: Generation) -> Result<Generation, GenerationError> {
         self.sync(&generation)?;
-        self.trust(&generation, false)?;
+        self.trust(&generation, Seal::Records)?;
         let Generation { number, store, .. } = generation;
         let closing = store.env().clone().prepare_for_closing();
         drop(store);
@@ -286,8 +345,10 @@ impl Generations {
     /// Syncs the state after the last write, so that it survives a stop of the machine.
     pub(super) fn close(&self, generation: &Generation) -> Result<(), GenerationError> {
         self.full_disk.close();
+        self.note_damage(generation);
         self.sync(generation)?;
-        self.trust(generation, true)
+        let path = data_file(&generation.path);
+        self.trust(generation, Seal::of_file(&path, None).map_err(failed(READ_STATE, &path))?)
     }
 
     /// Syncs the state and returns I/O errors. After such an error the state is no longer trusted.
@@ -339,7 +400,7 @@ impl Generations {
         Ok(generation)
     }
 
-    fn read_trust(&self) -> Result<Result<u64, Distrust>, GenerationError> {
+    fn read_trust(&self) -> Result<Result<Trusted, Distrust>, GenerationError> {
         let path = self.dir.join(TRUST);
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
@@ -355,18 +416,21 @@ impl Generations {
         let is_same_file = field("file") == Some(file_id(&data_file(&self.path(number)))?.as_str());
         let here = is_same_file && place(&self.dir)?.is_same(written, self.is_witnessed()?);
         let clean = field("clean") == Some("yes");
-        Ok(if here || clean { Ok(number) } else { Err(Distrust::Unclean) })
+        let seal = field("checksum").map(Seal::parse);
+        Ok(if here || clean { Ok(Trusted { number, seal }) } else { Err(Distrust::Unclean) })
     }
 
-    fn trust(&self, generation: &Generation, clean: bool) -> Result<(), GenerationError> {
+    fn trust(&self, generation: &Generation, seal: Seal) -> Result<(), GenerationError> {
         if self.distrusted().is_some() {
             return Ok(());
         }
         let path = self.dir.join(TRUST);
         let place = place(&self.dir)?.text();
-        let clean = if clean { "yes" } else { "no" };
+        let clean = if seal == Seal::Records { "no" } else { "yes" };
+        let checksum = seal.text();
         let file = file_id(&data_file(&generation.path))?;
-        let text = format!("generation={}\nplace={place}\nfile={file}\nclean={clean}\n", generation.number);
+        let number = generation.number;
+        let text = format!("generation={number}\nplace={place}\nfile={file}\nclean={clean}\nchecksum={checksum}\n");
         if fs::read_to_string(&path).is_ok_and(|found| found == text) {
             return Ok(());
         }
@@ -408,90 +472,4 @@ fn place(dir: &Path) -> Result<Mount, GenerationError> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_reused_mount_id_proves_nothing() {
-        let here = Mount { disk: "boot dev 8:1".to_owned(), mount: Some(7) };
-        let old_kernel = Mount { mount: None, ..here.clone() };
-        let table = [
-            (&here, "boot dev 8:1 mount 7", false, true),
-            (&here, "boot dev 8:1 mount 6", false, false),
-            (&here, "boot dev 8:1 mount 6", true, true),
-            (&here, "boot dev 8:12 mount 7", true, false),
-            (&here, "another dev 8:1 mount 7", true, false),
-            (&old_kernel, "boot dev 8:1 mount 7", false, false),
-            (&old_kernel, "boot dev 8:1 mount unknown", false, false),
-            (&old_kernel, "boot dev 8:1 mount 7", true, true),
-            (&here, "", true, false),
-        ];
-        for (place, written, witnessed, same) in table {
-            assert_eq!(place.is_same(written, witnessed), same, "{written:?} at {place:?}, witnessed: {witnessed}");
-        }
-    }
-
-    fn generations(dir: &Path) -> Generations {
-        let options = EnvOptions { map_bytes_max: 1 << 26, readers_max: 4, durable: false };
-        Generations::new(dir.to_owned(), options).unwrap()
-    }
-
-    #[test]
-    fn after_a_failed_flush_a_clean_stop_does_not_bring_trust_back() {
-        let dir = tempfile::tempdir().unwrap();
-        let before = generations(dir.path());
-        let generation = before.fresh(None).unwrap();
-        let generation = before.adopt(generation).unwrap();
-        before.distrust("a flush failed");
-        before.close(&generation).unwrap();
-        drop(generation);
-        assert_eq!(generations(dir.path()).open().unwrap().err(), Some(Distrust::Absent));
-    }
-
-    #[test]
-    fn a_copy_of_a_state_in_use_is_not_trusted() {
-        let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let before = generations(dir.path());
-        let generation = before.adopt(before.fresh(None).unwrap()).unwrap();
-        fs::create_dir(copy.path().join("gen-1")).unwrap();
-        for name in [TRUST, "gen-1/data.mdb"] {
-            fs::copy(dir.path().join(name), copy.path().join(name)).unwrap();
-        }
-        assert_eq!(generations(copy.path()).open().unwrap().err(), Some(Distrust::Unclean));
-        // After a crash of the process, the state itself is used.
-        drop(generation);
-        generations(dir.path()).open().unwrap().unwrap();
-    }
-
-    #[test]
-    fn a_file_with_space_behind_its_last_page_is_shortened() {
-        let dir = tempfile::tempdir().unwrap();
-        let before = generations(dir.path());
-        let generation = before.adopt(before.fresh(None).unwrap()).unwrap();
-        let path = data_file(&generation.path);
-        drop(generation);
-        let bytes = fs::metadata(&path).unwrap().len();
-        fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(129 << 30).unwrap();
-        let generation = generations(dir.path()).open().unwrap().unwrap();
-        assert_eq!(fs::metadata(&path).unwrap().len(), bytes);
-        generation.store().view().unwrap();
-    }
-
-    #[test]
-    fn a_state_that_cannot_be_opened_is_replaced() {
-        let dir = tempfile::tempdir().unwrap();
-        let before = generations(dir.path());
-        let generation = before.fresh(None).unwrap();
-        let generation = before.adopt(generation).unwrap();
-        before.close(&generation).unwrap();
-        let file = generation.path.join("data.mdb");
-        drop(generation);
-        let mut content = fs::read(&file).unwrap();
-        content.iter_mut().for_each(|byte| *byte ^= 0x55);
-        fs::write(&file, content).unwrap();
-        let after = generations(dir.path());
-        let found = after.open().unwrap().err();
-        assert!(matches!(found, Some(Distrust::Damaged(_))), "{found:?}");
-        after.adopt(after.fresh(None).unwrap()).unwrap();
-    }
-}
+mod tests;

@@ -21,6 +21,7 @@ mod read_ahead;
 pub mod records;
 mod recovery;
 mod scratch;
+mod seal;
 mod session_times;
 pub mod snapshot;
 pub mod snapshot_file;

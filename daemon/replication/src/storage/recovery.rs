@@ -86,7 +86,7 @@ impl Storage {
         let state_lock = lock_state(&config.state_dir)?;
         let generations = generations.with_witnesses(config.witnesses.clone());
         let unwitnessed = (!generations.is_witnessed().map_err(state_failed)?).then(|| config.state_dir.clone());
-        let opened = generations.full_disk().wait(|| generations.open()).map_err(state_failed)?;
+        let opened = generations.full_disk().wait(|| generations.open(metrics)).map_err(state_failed)?;
 
         let (generation, newest) = match opened.and_then(readable) {
             // The state is complete, so the snapshots are verified later and do not delay the start.
@@ -102,7 +102,7 @@ impl Storage {
                 (generations.full_disk().wait(empty).map_err(state_failed)?, newest)
             }
         };
-        let check_points = CheckPoints::start(generations.clone());
+        let check_points = CheckPoints::start();
         let check_points = check_points.map_err(failed("start the digest thread of", &config.data_dir))?;
         let state = StateStore::new(generation, generations, snapshots, newest, watches, check_points, metrics.clone());
         state.view().and_then(|view| state.read_facts(&view)).map_err(|source| OpenError::Position { source })?;

@@ -190,6 +190,7 @@ impl StateStore {
     /// Returns the reason why this state must no longer be used, if there is one. The node must stop, and rebuilds the state at its next
     /// start.
     pub fn distrusted(&self) -> Option<&str> {
+        self.generations.note_damage(&self.current.load());
         self.generations.distrusted()
     }
 

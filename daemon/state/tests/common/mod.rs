@@ -5,7 +5,8 @@ use konsul_state::{Changes, Command, Index, ListLimit, Listed, Outcome, Store, V
 
 pub(crate) struct TestStore {
     pub(crate) store: Store,
-    _dir: tempfile::TempDir,
+    #[allow(dead_code, reason = "not every test opens the file")]
+    pub(crate) dir: tempfile::TempDir,
 }
 
 impl TestStore {
@@ -17,7 +18,7 @@ impl TestStore {
         // SAFETY: this test created the directory. No other process or environment maps these files. NO_SYNC only
         // matters if the machine stops, and then this directory is not read again.
         let env = unsafe { options.flags(EnvFlags::NO_SYNC).open(dir.path()) }.unwrap();
-        TestStore { store: Store::open(env).unwrap(), _dir: dir }
+        TestStore { store: Store::open(env).unwrap(), dir }
     }
 
     /// Applies one command in its own batch.

@@ -54,6 +54,7 @@ async fn save(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     // In a tar file, the size of each file precedes its content, so the state is first written to a temporary file.
     let spooled = context.tasks.spawn_blocking(move || {
         let view = consensus.view(&permit)?;
+        view.verify()?;
         let index = view.applied()?;
         let (state, written) = spool(&view, &dir)?;
         Ok::<_, ApiError>((state, written, index))

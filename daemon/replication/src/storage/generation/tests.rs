@@ -1,0 +1,112 @@
+//! Tests which generations a start accepts.
+
+use super::*;
+
+#[test]
+fn a_reused_mount_id_proves_nothing() {
+    let here = Mount { disk: "boot dev 8:1".to_owned(), mount: Some(7) };
+    let old_kernel = Mount { mount: None, ..here.clone() };
+    let table = [
+        (&here, "boot dev 8:1 mount 7", false, true),
+        (&here, "boot dev 8:1 mount 6", false, false),
+        (&here, "boot dev 8:1 mount 6", true, true),
+        (&here, "boot dev 8:12 mount 7", true, false),
+        (&here, "another dev 8:1 mount 7", true, false),
+        (&old_kernel, "boot dev 8:1 mount 7", false, false),
+        (&old_kernel, "boot dev 8:1 mount unknown", false, false),
+        (&old_kernel, "boot dev 8:1 mount 7", true, true),
+        (&here, "", true, false),
+    ];
+    for (place, written, witnessed, same) in table {
+        assert_eq!(place.is_same(written, witnessed), same, "{written:?} at {place:?}, witnessed: {witnessed}");
+    }
+}
+
+fn generations(dir: &Path) -> Generations {
+    let options = EnvOptions { map_bytes_max: 1 << 26, readers_max: 4, durable: false };
+    Generations::new(dir.to_owned(), options).unwrap()
+}
+
+#[test]
+fn after_a_failed_flush_a_clean_stop_does_not_bring_trust_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let before = generations(dir.path());
+    let generation = before.fresh(None).unwrap();
+    let generation = before.adopt(generation).unwrap();
+    before.distrust("a flush failed");
+    before.close(&generation).unwrap();
+    drop(generation);
+    assert_eq!(generations(dir.path()).open(&StorageMetrics::default()).unwrap().err(), Some(Distrust::Absent));
+}
+
+#[test]
+fn a_copy_of_a_state_in_use_is_not_trusted() {
+    let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let before = generations(dir.path());
+    let generation = before.adopt(before.fresh(None).unwrap()).unwrap();
+    fs::create_dir(copy.path().join("gen-1")).unwrap();
+    for name in [TRUST, "gen-1/data.mdb"] {
+        fs::copy(dir.path().join(name), copy.path().join(name)).unwrap();
+    }
+    assert_eq!(generations(copy.path()).open(&StorageMetrics::default()).unwrap().err(), Some(Distrust::Unclean));
+    // After a crash of the process, the state itself is used.
+    drop(generation);
+    generations(dir.path()).open(&StorageMetrics::default()).unwrap().unwrap();
+}
+
+#[test]
+fn a_file_with_space_behind_its_last_page_is_shortened() {
+    let dir = tempfile::tempdir().unwrap();
+    let before = generations(dir.path());
+    let generation = before.adopt(before.fresh(None).unwrap()).unwrap();
+    let path = data_file(&generation.path);
+    drop(generation);
+    let bytes = fs::metadata(&path).unwrap().len();
+    fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(129 << 30).unwrap();
+    let generation = generations(dir.path()).open(&StorageMetrics::default()).unwrap().unwrap();
+    assert_eq!(fs::metadata(&path).unwrap().len(), bytes);
+    generation.store().view().unwrap();
+}
+
+#[test]
+fn a_state_that_a_version_without_checksums_has_written_is_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    let before = generations(dir.path());
+    let generation = before.adopt(before.fresh(None).unwrap()).unwrap();
+    let mut batch = generation.store().batch().unwrap();
+    batch.set_position(konsul_state::Index::new(1), b"first position", None).unwrap();
+    batch.commit().unwrap();
+    let path = data_file(&generation.path);
+    drop(generation);
+    // Such a version changes records without their checksum, and leaves the line of the checksum out.
+    let mut content = fs::read(&path).unwrap();
+    let at = content.windows(14).position(|bytes| bytes == b"first position").unwrap();
+    content[at..at + 5].copy_from_slice(b"later");
+    fs::write(&path, content).unwrap();
+    let trust = fs::read_to_string(dir.path().join(TRUST)).unwrap();
+    fs::write(dir.path().join(TRUST), trust.replace("checksum=records\n", "")).unwrap();
+    for _ in 0..2 {
+        let generation = generations(dir.path()).open(&StorageMetrics::default()).unwrap().unwrap();
+        let view = generation.store().view().unwrap();
+        assert_eq!(view.position().unwrap().unwrap().0, b"later position");
+        view.verify().unwrap();
+    }
+}
+
+#[test]
+fn a_state_that_cannot_be_opened_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let before = generations(dir.path());
+    let generation = before.fresh(None).unwrap();
+    let generation = before.adopt(generation).unwrap();
+    before.close(&generation).unwrap();
+    let file = generation.path.join("data.mdb");
+    drop(generation);
+    let mut content = fs::read(&file).unwrap();
+    content.iter_mut().for_each(|byte| *byte ^= 0x55);
+    fs::write(&file, content).unwrap();
+    let after = generations(dir.path());
+    let found = after.open(&StorageMetrics::default()).unwrap().err();
+    assert!(matches!(found, Some(Distrust::Damaged(_))), "{found:?}");
+    after.adopt(after.fresh(None).unwrap()).unwrap();
+}

@@ -1,0 +1,98 @@
+//! Reads all records and checks them. Snapshots, backups and digests are made by such a scan, so none of them is made of a damaged state.
+
+use crate::checksum::Checksum;
+use crate::schema::TABLES;
+use crate::store::Store;
+use crate::table::{Pair, Table};
+use crate::{StateError, View};
+
+/// The smallest page of LMDB.
+const PAGE_BYTES_MIN: usize = 4096;
+
+/// A record of a table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Record<'a> {
+    /// The number of the table, which never changes.
+    pub table: u8,
+    /// The stored key.
+    pub key: &'a [u8],
+    /// The stored value.
+    pub value: &'a [u8],
+}
+
+impl View {
+    /// Calls `each` for every record, ordered by table and key, until `each` fails. Damage may only show after the last record, so the
+    /// caller must discard its result after an error. [`Store::damage`] reports the damage from then on.
+    pub fn records<E: From<StateError>>(&self, each: impl FnMut(Record<'_>) -> Result<(), E>) -> Result<(), E> {
+        let found = self.scan(each)?;
+        let stored = Checksum::stored(self.store.root, &self.txn).map_err(|error| self.store.damaged(error))?;
+        if found != stored {
+            return Err(self
+                .store
+                .damaged(StateError::Damaged { what: "its records do not match their checksum" })
+                .into());
+        }
+        Ok(())
+    }
+
+    /// Checks all records.
+    pub fn verify(&self) -> Result<(), StateError> {
+        self.records(|_| Ok(()))
+    }
+
+    /// Calls `each` for every record, and returns the checksum of them all.
+    fn scan<E: From<StateError>>(&self, mut each: impl FnMut(Record<'_>) -> Result<(), E>) -> Result<Checksum, E> {
+        let damaged = |error| self.store.damaged(error);
+        let mut checksum = Checksum::default();
+        for id in TABLES {
+            let table = self.store.tables.at(id);
+            let mut before = None;
+            for record in table.under(&self.txn, &[]).map_err(damaged)? {
+                let (key, value) = record.map_err(damaged)?;
+                self.check_neighbours(table, before, Some((key, value))).map_err(damaged)?;
+                checksum.add(id.number, key, &[value]);
+                each(Record { table: id.number, key, value })?;
+                before = Some((key, value));
+            }
+            self.check_neighbours(table, before, None).map_err(damaged)?;
+        }
+        Ok(checksum)
+    }
+
+    /// Checks the tree between two records that follow each other; `None` is an end of the table. A scan does not read the keys in branch
+    /// pages, but lookups depend on them. If a lookup finds the first and the last key of each leaf page, it finds all.
+    fn check_neighbours(
+        &self,
+        table: Table,
+        before: Option<Pair<'_>>,
+        after: Option<Pair<'_>>,
+    ) -> Result<(), StateError> {
+        if let (Some((before, _)), Some((after, _))) = (before, after) {
+            if before >= after {
+                return Err(StateError::Damaged { what: "its keys are out of order" });
+            }
+            if before.as_ptr().addr() / PAGE_BYTES_MIN == after.as_ptr().addr() / PAGE_BYTES_MIN {
+                return Ok(());
+            }
+        }
+        for (key, value) in before.into_iter().chain(after) {
+            if table.get(&self.txn, key)?.map(<[u8]>::as_ptr) != Some(value.as_ptr()) {
+                return Err(StateError::Damaged { what: "a lookup does not find one of its records" });
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Store {
+    /// Accepts the records as they are, and stores their checksum. This is for a store that a version without checksums has written last.
+    /// Calls `each` for every record.
+    pub fn reset_checksum(&self, mut each: impl FnMut(Record<'_>)) -> Result<(), StateError> {
+        let mut txn = self.write_txn()?;
+        txn.checksum = self.view()?.scan(|record| {
+            each(record);
+            Ok::<(), StateError>(())
+        })?;
+        txn.commit()
+    }
+}
