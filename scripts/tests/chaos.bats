@@ -63,6 +63,13 @@ needs_disks() {
   survives slow-disk leader
 }
 
+@test "the disk of the leader is frozen" {
+  needs_disks
+  survives frozen-disk leader
+}
+
+@test "the leader loses a page of its state" { survives damaged-state leader; }
+
 @test "an interrupted run repairs what it broke" {
   "$root/scripts/chaos" --duration 300 pause follower >"$BATS_TEST_TMPDIR/out" 2>&1 &
   chaos=$!
