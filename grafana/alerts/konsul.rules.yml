@@ -106,7 +106,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.cluster }} changed its leader {{ $value | humanize }} times in 15 minutes"
-          description: "Each change stops writes for about a second. Usual causes: a slow disk, the network, or a host without free processor time."
+          description: "Each change stops writes for about a second. Usual causes: a slow disk, the network, or a host without free CPU time."
           runbook_url: file:///usr/share/konsul/runbooks/frequent-elections.md
       - alert: KonsulReplicationLagHigh
         expr: |
@@ -153,7 +153,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.cluster }}: a heartbeat to peer {{ $labels.peer }} takes {{ $value | humanizeDuration }}"
-          description: "One heartbeat in a hundred takes longer than 150 ms there and back. Slower ones cause elections."
+          description: "One heartbeat in a hundred has a round-trip time above 150 ms. Slower ones cause elections."
           runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
       - alert: KonsulClockSkew
         expr: |
@@ -177,7 +177,7 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.node }} of {{ $labels.cluster }} has run the old program for an hour after an upgrade"
+          summary: "{{ $labels.node }} of {{ $labels.cluster }} has run the old binary for an hour after an upgrade"
           description: "The package restarts the service only when the cluster can do without this node, and tries again every 5 minutes."
           runbook_url: file:///usr/share/konsul/runbooks/version-skew.md
 
@@ -298,7 +298,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.cluster }} fail"
-          description: "More than one answer in a hundred was a 5xx for 10 minutes."
+          description: "More than one response in a hundred was a 5xx for 10 minutes."
           runbook_url: file:///usr/share/konsul/runbooks/request-errors.md
       - alert: KonsulRequestsFail
         expr: |
@@ -308,7 +308,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.cluster }} fail"
-          description: "More than one answer in twenty was a 5xx for 5 minutes."
+          description: "More than one response in twenty was a 5xx for 5 minutes."
           runbook_url: file:///usr/share/konsul/runbooks/request-errors.md
 
   - name: konsul-identity
@@ -337,7 +337,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The certificate authority of {{ $labels.cluster }} expires in {{ $value | humanizeDuration }}"
-          description: "No certificate is valid for longer than its authority. Replace the authority: konsulctl ca rotate."
+          description: "No certificate is valid for longer than its CA. Rotate the CA: konsulctl ca rotate."
           runbook_url: file:///usr/share/konsul/runbooks/certificates.md
       - alert: KonsulRenewalFailing
         expr: increase(konsul_tls_renewals_total{result="failed"}[1h]) > 0
@@ -423,7 +423,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The log of {{ $labels.cluster }} is not beside the backups since {{ $value | humanizeDuration }}"
+          summary: "The log of {{ $labels.cluster }} has not been archived for {{ $value | humanizeDuration }}"
           description: "If all hosts were lost now, everything written since then would be lost with them."
           runbook_url: file:///usr/share/konsul/runbooks/deleted-by-mistake.md
       - alert: KonsulRecoveryEpochChanged
@@ -455,7 +455,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} agents of {{ $labels.cluster }} are silent, many since the same time"
-          description: "The network has probably failed, and not the hosts. After a minute their services are not found any more."
+          description: "The network has probably failed, and not the hosts. After a minute their services are no longer found."
           runbook_url: file:///usr/share/konsul/runbooks/agent-silent.md
       - alert: KonsulChecksLate
         expr: sum by (cluster, cluster_id, node) (increase(konsul_agent_checks_late_total[10m])) > 10
@@ -489,8 +489,8 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value | humanize }} requests to {{ $labels.cluster }} were refused in 10 minutes for lack of rights"
-          description: "A client has the wrong token or too few rights, or a client tries out what a token allows."
+          summary: "{{ $value | humanize }} requests to {{ $labels.cluster }} were refused in 10 minutes for lack of permissions"
+          description: "A client has the wrong token or too few permissions, or probes what a token allows."
           runbook_url: file:///usr/share/konsul/runbooks/access-denied.md
       - alert: KonsulTokensRefused
         expr: |
@@ -501,7 +501,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value | humanize }} requests to {{ $labels.cluster }} for signed tokens had a wrong secret in 10 minutes"
-          description: "A program has an old secret, or someone guesses secrets. The audit names client and address."
+          description: "An application has an old secret, or someone guesses secrets. The audit names client and address."
           runbook_url: file:///usr/share/konsul/runbooks/tokens-refused.md
       - alert: KonsulTokensUnavailable
         expr: |
@@ -512,7 +512,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} could not sign {{ $value | humanize }} tokens in 5 minutes"
-          description: "There is no leader, the node lacks a sealing key, or programs ask for more tokens than it can sign."
+          description: "There is no leader, the node lacks a sealing key, or applications request more tokens than it can sign."
           runbook_url: file:///usr/share/konsul/runbooks/tokens-refused.md
       - alert: KonsulSigningKeysOld
         expr: max by (cluster, cluster_id) (konsul_issuer_rotation_overdue_seconds) > 86400
@@ -530,5 +530,5 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.node }} of {{ $labels.cluster }} answers {{ $value | humanizePercentage }} of the DNS queries with an error"
-          description: "The node cannot show its state. Programs on this host do not find services by name."
+          description: "The node cannot serve its state. Applications on this host cannot resolve services by name."
           runbook_url: file:///usr/share/konsul/runbooks/dns-failing.md

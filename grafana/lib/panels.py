@@ -5,7 +5,8 @@ exist in every version from 9 on are written.
 """
 
 DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
-RUNBOOKS = "https://github.com/konsul/konsul/blob/main/runbooks"
+# Where the package installs them. Browsers follow no link from a web page to a file, so panels name the path in their description.
+RUNBOOKS = "/usr/share/konsul/runbooks"
 # The grid of Grafana has 24 columns.
 WIDTH = 24
 
@@ -27,7 +28,7 @@ def thresholds(steps):
     return {"mode": "absolute", "steps": [{"value": value, "color": color} for value, color in steps]}
 
 
-def _panel(kind, title, description, queries, *, width, height, options, defaults, custom=None, overrides=(), **rest):
+def _panel(kind, title, description, queries, *, width, height, options, defaults, custom=None, overrides=(), runbook=None, **rest):
     fields = {"mappings": [], "thresholds": thresholds([(None, "green")]), "color": {"mode": "palette-classic"}}
     fields |= {key: value for key, value in defaults.items() if value is not None}
     if custom is not None:
@@ -36,7 +37,7 @@ def _panel(kind, title, description, queries, *, width, height, options, default
     return {
         "type": kind,
         "title": title,
-        "description": description,
+        "description": f"{description} Runbook: {RUNBOOKS}/{runbook}.md" if runbook else description,
         "datasource": DATASOURCE,
         "gridPos": {"x": 0, "y": 0, "w": width, "h": height},
         "targets": targets,
@@ -57,10 +58,6 @@ def _link(kind, title, **rest):
     return link | rest
 
 
-def _runbook(slug):
-    return [_link("link", f"Runbook: {slug}", url=f"{RUNBOOKS}/{slug}.md", targetBlank=True)] if slug else []
-
-
 def stat(title, description, expr, legend="", *, unit="short", steps=((None, "blue"),), mappings=(), width=4, runbook=None,
          text="auto"):
     """One number, coloured by what it means."""
@@ -74,7 +71,7 @@ def stat(title, description, expr, legend="", *, unit="short", steps=((None, "bl
     }
     defaults = {"unit": unit, "thresholds": thresholds(steps), "color": {"mode": "thresholds"}, "mappings": list(mappings)}
     return _panel("stat", title, description, [query(expr, legend, instant=True)], width=width, height=4, options=options,
-                  defaults=defaults, links=_runbook(runbook))
+                  defaults=defaults, runbook=runbook)
 
 
 def graph(title, description, queries, *, unit="short", steps=None, width=12, low=0, high=None, stack=False, runbook=None):
@@ -100,7 +97,7 @@ def graph(title, description, queries, *, unit="short", steps=None, width=12, lo
     defaults = {"unit": unit, "min": low, "max": high, "thresholds": thresholds(steps) if steps else None}
     queries = [queries] if isinstance(queries, dict) else queries
     return _panel("timeseries", title, description, queries, width=width, height=8, options=options, defaults=defaults,
-                  custom=custom, links=_runbook(runbook))
+                  custom=custom, runbook=runbook)
 
 
 def timeline(title, description, queries, *, mappings, width=24, runbook=None):
@@ -115,7 +112,7 @@ def timeline(title, description, queries, *, mappings, width=24, runbook=None):
     }
     defaults = {"mappings": list(mappings), "color": {"mode": "thresholds"}}
     return _panel("state-timeline", title, description, queries, width=width, height=6, options=options,
-                  defaults=defaults, custom={"lineWidth": 0, "fillOpacity": 75}, links=_runbook(runbook))
+                  defaults=defaults, custom={"lineWidth": 0, "fillOpacity": 75}, runbook=runbook)
 
 
 def table(title, description, columns, *, by="node", height=7, runbook=None):
@@ -140,7 +137,7 @@ def table(title, description, columns, *, by="node", height=7, runbook=None):
     }
     custom = {"align": "auto", "cellOptions": {"type": "auto"}, "inspect": False, "minWidth": 80}
     return _panel("table", title, description, queries, width=WIDTH, height=height, options=options, defaults={},
-                  custom=custom, overrides=overrides, transformations=transformations, links=_runbook(runbook))
+                  custom=custom, overrides=overrides, transformations=transformations, runbook=runbook)
 
 
 def row(title):

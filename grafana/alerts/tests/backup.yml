@@ -101,6 +101,6 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
-              summary: "The log of c is not beside the backups since 35m 0s"
+              summary: "The log of c has not been archived for 35m 0s"
               description: "If all hosts were lost now, everything written since then would be lost with them."
               runbook_url: file:///usr/share/konsul/runbooks/deleted-by-mistake.md

@@ -141,7 +141,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
               summary: "c changed its leader 7 times in 15 minutes"
-              description: "Each change stops writes for about a second. Usual causes: a slow disk, the network, or a host without free processor time."
+              description: "Each change stops writes for about a second. Usual causes: a slow disk, the network, or a host without free CPU time."
               runbook_url: file:///usr/share/konsul/runbooks/frequent-elections.md
 
   - name: a peer that is behind in entries and time, one in entries alone, one in time alone
@@ -224,7 +224,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c, peer: "3" }
             exp_annotations:
               summary: "c: a heartbeat to peer 3 takes 509.4ms"
-              description: "One heartbeat in a hundred takes longer than 150 ms there and back. Slower ones cause elections."
+              description: "One heartbeat in a hundred has a round-trip time above 150 ms. Slower ones cause elections."
               runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
 
   - name: a clock that is right, and one that is two seconds behind

@@ -220,7 +220,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
               summary: "2.041% of the requests to c fail"
-              description: "More than one answer in a hundred was a 5xx for 10 minutes."
+              description: "More than one response in a hundred was a 5xx for 10 minutes."
               runbook_url: file:///usr/share/konsul/runbooks/request-errors.md
       - eval_time: 80m
         alertname: KonsulRequestsFail
@@ -228,7 +228,7 @@ tests:
           - exp_labels: { severity: critical, cluster: c }
             exp_annotations:
               summary: "9.091% of the requests to c fail"
-              description: "More than one answer in twenty was a 5xx for 5 minutes."
+              description: "More than one response in twenty was a 5xx for 5 minutes."
               runbook_url: file:///usr/share/konsul/runbooks/request-errors.md
 
   - name: certificates that are renewed in time, late, and not at all
@@ -275,7 +275,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c, cert: authority }
             exp_annotations:
               summary: "The certificate authority of c expires in 9d 23h 0m 0s"
-              description: "No certificate is valid for longer than its authority. Replace the authority: konsulctl ca rotate."
+              description: "No certificate is valid for longer than its CA. Rotate the CA: konsulctl ca rotate."
               runbook_url: file:///usr/share/konsul/runbooks/certificates.md
 
   - name: renewals that succeed, and one that fails
@@ -373,6 +373,6 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, node: n2 }
             exp_annotations:
-              summary: "n2 of c has run the old program for an hour after an upgrade"
+              summary: "n2 of c has run the old binary for an hour after an upgrade"
               description: "The package restarts the service only when the cluster can do without this node, and tries again every 5 minutes."
               runbook_url: file:///usr/share/konsul/runbooks/version-skew.md

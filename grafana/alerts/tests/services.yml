@@ -39,7 +39,7 @@ tests:
           - exp_labels: { severity: critical, cluster: c }
             exp_annotations:
               summary: "7 agents of c are silent, many since the same time"
-              description: "The network has probably failed, and not the hosts. After a minute their services are not found any more."
+              description: "The network has probably failed, and not the hosts. After a minute their services are no longer found."
               runbook_url: file:///usr/share/konsul/runbooks/agent-silent.md
       - { eval_time: 35m, alertname: KonsulAgentsSilent, exp_alerts: [] }
 
@@ -105,8 +105,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
-              summary: "300 requests to c were refused in 10 minutes for lack of rights"
-              description: "A client has the wrong token or too few rights, or a client tries out what a token allows."
+              summary: "300 requests to c were refused in 10 minutes for lack of permissions"
+              description: "A client has the wrong token or too few permissions, or probes what a token allows."
               runbook_url: file:///usr/share/konsul/runbooks/access-denied.md
 
   - name: few wrong secrets, and many
@@ -124,7 +124,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
               summary: "50 requests to c for signed tokens had a wrong secret in 10 minutes"
-              description: "A program has an old secret, or someone guesses secrets. The audit names client and address."
+              description: "An application has an old secret, or someone guesses secrets. The audit names client and address."
               runbook_url: file:///usr/share/konsul/runbooks/tokens-refused.md
 
   - name: a node that signs, and one that cannot
@@ -140,7 +140,7 @@ tests:
           - exp_labels: { severity: critical, cluster: c, node: n1 }
             exp_annotations:
               summary: "n1 of c could not sign 20 tokens in 5 minutes"
-              description: "There is no leader, the node lacks a sealing key, or programs ask for more tokens than it can sign."
+              description: "There is no leader, the node lacks a sealing key, or applications request more tokens than it can sign."
               runbook_url: file:///usr/share/konsul/runbooks/tokens-refused.md
 
   - name: keys that are rotated, and keys that are not
@@ -175,5 +175,5 @@ tests:
           - exp_labels: { severity: critical, cluster: c, node: n1 }
             exp_annotations:
               summary: "n1 of c answers 50% of the DNS queries with an error"
-              description: "The node cannot show its state. Programs on this host do not find services by name."
+              description: "The node cannot serve its state. Applications on this host cannot resolve services by name."
               runbook_url: file:///usr/share/konsul/runbooks/dns-failing.md
