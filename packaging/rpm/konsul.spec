@@ -16,7 +16,6 @@ Version:        %{konsul_version}
 Release:        1
 Summary:        Configuration, service discovery and locks for Linux hosts
 License:        Apache-2.0 OR MIT
-URL:            https://github.com/konsul/konsul
 Group:          Applications/Databases
 Packager:       %{konsul_maintainer}
 Vendor:         Konsul
