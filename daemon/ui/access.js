@@ -1,15 +1,15 @@
-/** Who the visitor is, and what the token allows. The page itself changes no rights. */
+/** Who the visitor is, and what the token allows. The page itself changes no permissions. */
 
 import { Refusal, ask, session } from './api.js';
-import { complain, complaint, h, table, title } from './dom.js';
-import { allowed, may, signIn, signOut, whoNow } from './sign_in.js';
+import { complain, complaint, facts, h, link, table, title } from './dom.js';
+import { UNNAMED, allowed, may, signIn, signOut, tokenName, whoNow } from './sign_in.js';
 import { when } from './time.js';
 
 /** The token that applies to visitors without one. */
 const ANONYMOUS = '00000000-0000-0000-0000-000000000002';
 
-/** @type {[text: string, right: Right][]} */
-const RIGHTS = [
+/** @type {[text: string, permission: Permission][]} */
+const PERMISSIONS = [
   ['read all keys', { Resource: 'key', Access: 'read', Segment: '' }],
   ['change all keys', { Resource: 'key', Access: 'write', Segment: '' }],
   ['register services', { Resource: 'service', Access: 'write', Segment: '' }],
@@ -25,13 +25,20 @@ export async function access(view) {
     view.show(
       title('Everybody who opens this page can change everything'),
       h('p', {}, 'Access control is off. Switch it on, on a host of the cluster:'),
-      h('pre', {}, 'sudo konsulctl acl enable --watch'),
-      h('p.quiet.below', {}, 'With --watch it refuses nothing yet, and lists what it would refuse.'),
+      h('pre', {}, 'sudo konsulctl acl enable'),
+      h('p.quiet.below', {}, 'To find out first what it would refuse, add --watch. That protects nothing yet.'),
     );
     return;
   }
-  const refusals = token && !session.outage && (await may('acl', 'read')) ? await refused() : [];
-  view.show(...(token ? await signedIn(token) : signInForm(view)), ...refusals);
+  const mayRead = token && (await may('acl', 'read'));
+  const [heading, ...rest] = token ? await signedIn(token) : signInForm(view);
+  view.show(
+    heading,
+    mode === 'watch' && h('div.box', {}, h('p', {}, 'Access control only watches: everybody can still change data.')),
+    rest,
+    mayRead && h('p', {}, link('tokens', '', 'All tokens and policies')),
+    mayRead && !session.outage && (await refused()),
+  );
 }
 
 /**
@@ -39,24 +46,18 @@ export async function access(view) {
  * @returns {Promise<Child[]>}
  */
 async function signedIn(token) {
-  const answers = await allowed(RIGHTS.map(([, right]) => right));
-  const rights = RIGHTS.filter((_, at) => answers[at]).map(([text]) => text);
+  const answers = await allowed(PERMISSIONS.map(([, permission]) => permission));
+  const granted = PERMISSIONS.filter((_, at) => answers[at]).map(([text]) => text);
   const names = [...(token.Policies ?? []), ...(token.Roles ?? [])].map(({ Name }) => Name);
-  const name = token.Description || `token ${token.AccessorID.slice(0, 8)}`;
-  const ends = token.ExpirationTime && when(Date.parse(token.ExpirationTime));
+  const isNamed = token !== UNNAMED;
   return [
-    title(`You are signed in as ${name}`),
-    h(
-      'dl',
-      {},
-      h('dt', {}, 'You may'),
-      h('dd', {}, rights.length ? rights.join(', ') : 'only what the policies name'),
-      h('dt', {}, 'Policies and roles'),
-      h('dd', {}, names.join(', ') || 'none'),
-      h('dt', {}, 'The token ends'),
-      h('dd', {}, ends || 'never'),
-      h('dt', {}, 'Its id'),
-      h('dd.mono', {}, token.AccessorID),
+    title(isNamed ? `You are signed in as ${tokenName(token)}` : 'You are signed in'),
+    !isNamed && h('p', {}, 'This node accepts your token. Its name and policies appear when there is a leader.'),
+    facts(
+      ['Permissions', granted.join(', ') || 'limited to the keys, services and hosts in your policies'],
+      isNamed && ['Policies and roles', names.join(', ') || 'none'],
+      isNamed && ['Expires', token.ExpirationTime ? when(Date.parse(token.ExpirationTime)) : 'never'],
+      isNamed && ['Accessor ID', h('span.mono', {}, token.AccessorID)],
     ),
     h('div.actions', {}, h('button', { type: 'button', onclick: signOut }, 'Sign out')),
   ];
@@ -127,7 +128,7 @@ async function refused() {
       cells: [
         accessor && accessor !== ANONYMOUS ? accessor.slice(0, 8) : `no token, ${from}`,
         h('code', {}, resource ? rule : missing),
-        String(times),
+        `${times}×`,
         when(Date.parse(last)),
       ],
     };
@@ -135,6 +136,6 @@ async function refused() {
   return [
     h('h2', {}, 'Refused requests'),
     h('p', {}, 'Each with the rule that would allow it. To add one: ', h('code', {}, 'konsulctl acl policy write')),
-    table('Refused requests', [['Token'], ['Missing rule'], ['Times', 'number'], ['Last', 'narrow']], rows),
+    table('Refused requests', [['Token'], ['Missing rule', 'full'], ['Times', 'number'], ['Last', 'narrow']], rows),
   ];
 }

@@ -73,12 +73,12 @@ export function meet(isNew = false) {
   return (met = asked);
 }
 
-/** The API refused a request, or could not carry it out. */
+/** The API refused a request, or failed to run it. */
 export class Refusal extends Error {
   /**
    * @param {number} status
    * @param {string} text
-   * @param {string | null} missing the right that the token lacks
+   * @param {string | null} missing the permission that the token lacks
    */
   constructor(status, text, missing) {
     super(text);
@@ -186,6 +186,12 @@ function reason(text) {
  */
 const parse = (text) => (text ? JSON.parse(text.replace(/"([Ff]lags)":(\d+)/g, '"$1":"$2"')) : null);
 
+/** Finds out whether this node knows a leader. Only the headers of the response matter. */
+export const probe = () => send('acl/mode', {}, {}).catch(() => {});
+
+/** Without a leader, only a stale read is quick. So the first read waits until it is known whether there is one. */
+const firstContact = meet().catch(() => {});
+
 /**
  * Reads, and accepts the state of this node if the cluster has no leader.
  *
@@ -197,6 +203,7 @@ const parse = (text) => (text ? JSON.parse(text.replace(/"([Ff]lags)":(\d+)/g, '
 export async function read(path, signal, waiting = '') {
   const separator = path.includes('?') ? '&' : '?';
   const stale = `${path}${separator}stale`;
+  await firstContact;
   if (session.outage) return ask(stale, { signal });
   try {
     return await ask(waiting ? `${path}${separator}${waiting}` : path, { signal });

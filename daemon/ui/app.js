@@ -1,20 +1,25 @@
 /** The frame of the page: finds the view of an address, and shows who the visitor is and how old the data is. */
 
 import { access } from './access.js';
-import { Refusal, ask, session } from './api.js';
+import { Refusal, ask, probe, session } from './api.js';
+import { backups } from './backups.js';
 import { changes } from './changes.js';
 import { remove } from './delete.js';
 import { address, find, h, link, say, title, update } from './dom.js';
 import { edit } from './edit.js';
-import { folder } from './folder.js';
 import { host } from './host.js';
 import { hosts } from './hosts.js';
+import { instance } from './instance.js';
 import { key } from './key.js';
+import { OUTAGE_PAUSE_MS } from './live.js';
 import { overview } from './overview.js';
+import { keysOf } from './prefix.js';
 import { service } from './service.js';
 import { services } from './services.js';
-import { may, renew, signOut, who } from './sign_in.js';
+import { sessions } from './sessions.js';
+import { UNNAMED, may, renew, signOut, tokenName, who } from './sign_in.js';
 import { clock } from './time.js';
+import { tokens } from './tokens.js';
 
 /** @type {[view: string, name: string][]} */
 const MENU = [
@@ -22,6 +27,8 @@ const MENU = [
   ['services', 'Services'],
   ['hosts', 'Hosts'],
   ['keys', 'Keys'],
+  ['sessions', 'Sessions'],
+  ['backups', 'Backups'],
   ['access', 'Access'],
 ];
 
@@ -29,15 +36,19 @@ const MENU = [
 const VIEWS = {
   '': overview,
   services: (view, name) => (name ? service(view, name) : services(view)),
+  instance,
   hosts: (view, name) => (name ? host(view, name) : hosts(view)),
-  keys: (view, name) => (name && !name.endsWith('/') ? key(view, name) : folder(view, name)),
+  keys: (view, name) => (name && !name.endsWith('/') ? key(view, name) : keysOf(view, name)),
   edit,
   delete: remove,
   changes,
+  sessions,
+  backups,
   access,
+  tokens,
 };
-/** The views that belong to the keys. */
-const OF_KEYS = ['edit', 'delete', 'changes'];
+/** @type {Record<string, string>} The item of the menu for each view that has none of its own. */
+const PARENTS = { instance: 'services', edit: 'keys', delete: 'keys', changes: 'keys', tokens: 'access' };
 
 let current = new AbortController();
 let isFirst = true;
@@ -59,7 +70,8 @@ function place() {
 function setTitle(text) {
   answer = text;
   // A hidden tab asks nothing, so its answer may be wrong.
-  document.title = document.hidden ? 'Konsul' : `${answer} – Konsul`;
+  const brand = find('.brand').textContent.trim();
+  document.title = document.hidden || !answer ? brand : `${answer} – ${brand}`;
 }
 
 function open() {
@@ -67,7 +79,7 @@ function open() {
   current = new AbortController();
   const { signal } = current;
   const { view: own, name, query } = place();
-  const family = OF_KEYS.includes(own) ? 'keys' : own;
+  const family = PARENTS[own] ?? own;
   const item = (/** @type {[string, string]} */ [to, text]) =>
     h('a', { href: to ? address(to) : '#/', 'aria-current': to === family && 'page' }, text);
   update(find('nav'), MENU.map(item));
@@ -120,7 +132,7 @@ function open() {
 function failure(error) {
   if (!(error instanceof Refusal)) {
     const isSilent = error instanceof TypeError && session.outage?.silent;
-    if (isSilent) return [title('This node does not answer'), h('p', {}, 'The page tries again every 2 seconds.')];
+    if (isSilent) return [title('This node does not respond'), h('p', {}, 'The page tries again every 2 seconds.')];
     return [title('This page has a defect'), h('pre', {}, String(error))];
   }
   const toSignIn = h('p', {}, link('access', '', session.token ? 'Use another token' : 'Sign in'));
@@ -128,7 +140,7 @@ function failure(error) {
     return [title('Your token is unknown, or it has expired'), toSignIn];
   }
   if (error.status === 403) {
-    const missing = error.missing && h('p', {}, 'This needs the right ', h('code', {}, error.missing), '.');
+    const missing = error.missing && h('p', {}, 'This needs the permission ', h('code', {}, error.missing), '.');
     return [title('You may not see this'), missing, toSignIn];
   }
   return [title('This did not work'), h('p', {}, error.message || `Status ${error.status}`)];
@@ -148,12 +160,13 @@ async function showOutage() {
   const line = find('#outage');
   if (!outage) {
     line.replaceChildren();
+    await renew();
     return showIdentity();
   }
   const at = clock(outage.since);
   if (outage.silent) {
     const text = ' You see what it knew then. The page tries again every 2 seconds.';
-    return line.replaceChildren(h('p', {}, h('strong', {}, `This node does not answer since ${at}.`), text));
+    return line.replaceChildren(h('p', {}, h('strong', {}, `This node has not responded since ${at}.`), text));
   }
   const tell = (/** @type {string} */ node) =>
     line.replaceChildren(
@@ -165,6 +178,7 @@ async function showOutage() {
   if (session.outage?.since === outage.since) tell(data.node.name);
 }
 
+/** Shows who the visitor is, and the name of the cluster. */
 async function showIdentity() {
   const you = find('.you');
   const { mode, token } = await who();
@@ -172,8 +186,16 @@ async function showIdentity() {
   else if (!token) you.replaceChildren(link('access', '', 'Sign in'));
   else {
     const out = h('button.plain', { type: 'button', onclick: signOut }, 'Sign out');
-    you.replaceChildren(token.Description || `token ${token.AccessorID.slice(0, 8)}`, ' · ', out);
+    you.replaceChildren(token === UNNAMED ? 'Signed in' : tokenName(token), ' · ', out);
   }
+  find('#cluster').textContent = (await ask('catalog/datacenters')).data[0];
+  setTitle(answer);
+}
+
+/** Notices the end of an outage, also in views that send no requests. */
+async function watchOutage() {
+  if (session.outage && !document.hidden) await probe();
+  setTimeout(watchOutage, OUTAGE_PAUSE_MS);
 }
 
 /** Without an answer, the views themselves show what is wrong. */
@@ -199,4 +221,5 @@ addEventListener('identity', () => {
   open();
 });
 showIdentity().catch(ignore);
+watchOutage();
 open();

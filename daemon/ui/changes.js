@@ -1,4 +1,4 @@
-/** The changes of all keys in a folder, also of deleted ones. What was deleted together can be put back together. */
+/** The changes of all keys under a prefix, also of deleted ones. What was deleted together can be restored together. */
 
 import { Refusal, ask, keyPath, read } from './api.js';
 import { button, crumbs, h, link, plural, say, table, title, unseen, writes } from './dom.js';
@@ -24,7 +24,7 @@ export function changes(view, prefix) {
   const isEach = query.has('each');
 
   /** @param {Change} deletion the newest one of its group */
-  async function putBack({ key, index, writer, group }) {
+  async function restoreGroup({ key, index, writer, group }) {
     const isPart = (/** @type {Change} */ other) => other.writer.kind === writer.kind && other.writer.id === writer.id;
     const isOne = !group || group.keys === 1;
     const path = isOne ? key : group.folder.startsWith(prefix) ? group.folder : prefix;
@@ -49,7 +49,7 @@ export function changes(view, prefix) {
       const same = `${keys} ${names.join('\n')}`;
       const isGone = kind === 'deleted' && !seen.has(same);
       seen.add(same);
-      const undo = () => putBack(change).catch(view.fail);
+      const undo = () => restoreGroup(change).catch(view.fail);
       const each = `${view.at({ each: 'yes', before: String(index + 1), before_key: '' })}`;
       const what =
         keys === 1
@@ -65,7 +65,7 @@ export function changes(view, prefix) {
             keys,
           ),
         );
-      const action = mayWrite && isGone && writes(keys === 1 ? 'Put back' : 'Put back all', undo);
+      const action = mayWrite && isGone && writes(keys === 1 ? 'Restore' : 'Restore all', undo);
       return { key: `${index} ${key}`, cells: [[what, about], kind, by(writer, kind), when(time), action] };
     });
     const last = changes.at(-1);
@@ -92,7 +92,13 @@ export function changes(view, prefix) {
 }
 
 /** @type {[string, string?][]} */
-const COLUMNS = [['Key'], ['Change', 'narrow'], ['By', 'wide'], ['When', 'narrow'], ['Undo', 'narrow']];
+const COLUMNS = [
+  ['Key', 'full'],
+  ['Change', 'narrow'],
+  ['By', 'wide'],
+  ['When', 'narrow'],
+  ['Undo', 'narrow'],
+];
 
 /**
  * Names the first keys, and counts the others.
@@ -107,7 +113,7 @@ export function named(keys, count = keys.length) {
 }
 
 /**
- * Puts back deleted keys with their last values and flags. Keys that exist again stay as they are. Returns the result
+ * Restores deleted keys with their last values and flags. Keys that exist again stay as they are. Returns the result
  * in words.
  *
  * @param {string} prefix the beginning of all keys
@@ -135,7 +141,7 @@ export async function restoreDeleted(prefix, first, last, isWanted) {
     before = `${oldest.index}&before_key=${exactKey(oldest)}`;
   }
   const kept = found.size - count;
-  return `${plural(count, 'key')} put back.${kept > 0 ? ` ${plural(kept, 'key')} existed again, and stayed unchanged.` : ''}`;
+  return `${plural(count, 'key')} restored.${kept > 0 ? ` ${plural(kept, 'key')} existed again, and stayed unchanged.` : ''}`;
 }
 
 /**

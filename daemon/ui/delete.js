@@ -1,4 +1,4 @@
-/** Deletes a key or a folder, after it has said what goes. */
+/** Deletes a key or a prefix, after it has said what goes. */
 
 import { ask, askUndoable, keyPath, read } from './api.js';
 import { named, restoreDeleted } from './changes.js';
@@ -7,27 +7,27 @@ import { may } from './sign_in.js';
 
 /** The history keeps a deletion of this many keys as a whole. */
 const KEYS_MAX = 10_000;
-/** From this number on, the visitor types the name of the folder. */
+/** From this number on, the visitor types the prefix. */
 const TYPED_FROM = 100;
 
 /**
  * @param {View} view
- * @param {string} name a key, or a folder with its final slash
+ * @param {string} name a key, or a prefix with its final slash
  */
 export async function remove(view, name) {
-  const isFolder = name.endsWith('/');
+  const isPrefix = name.endsWith('/');
   if (!(await may('key', 'write', name))) return view.show(crumbs(name), title('You may not delete this'));
   const back = () => (location.hash = address('keys', name));
-  const list = () => read(keyPath('kv', name, isFolder ? 'keys' : ''), view.signal);
+  const list = () => read(keyPath('kv', name, isPrefix ? 'keys' : ''), view.signal);
   const [found, past, held] = await Promise.all([
     list(),
-    read(keyPath('cluster/history', name, isFolder ? 'recurse&limit=1' : ''), view.signal),
-    locks(name, isFolder, view.signal),
+    read(keyPath('cluster/history', name, isPrefix ? 'recurse&limit=1' : ''), view.signal),
+    locks(name, isPrefix, view.signal),
   ]);
   /** @type {string[]} */
-  const keys = isFolder ? (found.data ?? []) : found.data ? [name] : [];
+  const keys = isPrefix ? (found.data ?? []) : found.data ? [name] : [];
   const short = name.replace(/\/$/, '').split('/').at(-1);
-  const what = isFolder ? `the folder “${short}/”` : `“${short}”`;
+  const what = isPrefix ? `the prefix “${short}/”` : `“${short}”`;
   if (keys.length === 0) {
     view.show(crumbs(name), title('There is nothing to delete'), h('p', {}, link('keys', name, 'Back')));
     return;
@@ -40,17 +40,17 @@ export async function remove(view, name) {
       h(
         'p',
         {},
-        `It deletes at most ${KEYS_MAX.toLocaleString('en')}, because more cannot be put back. In a terminal:`,
+        `It deletes at most ${KEYS_MAX.toLocaleString('en')}, because more cannot be restored. In a terminal:`,
       ),
       h('pre', {}, command),
     );
     return;
   }
   const confirmed = /** @type {HTMLInputElement} */ (h('input', { id: 'name', autocomplete: 'off' }));
-  const isTyped = isFolder && keys.length >= TYPED_FROM;
+  const isTyped = isPrefix && keys.length >= TYPED_FROM;
   const sure = async () => {
     if (isTyped && confirmed.value.trim() !== name) return complain(`Type ${name} to confirm.`);
-    const path = keyPath('kv', name, isFolder ? 'recurse' : `cas=${found.data[0].ModifyIndex}`);
+    const path = keyPath('kv', name, isPrefix ? 'recurse' : `cas=${found.data[0].ModifyIndex}`);
     const send = past.data.enabled ? askUndoable : ask;
     const isSame = JSON.stringify((await list()).data) === JSON.stringify(found.data);
     if (!isSame || !(await send(path, { method: 'DELETE' })).data) {
@@ -59,18 +59,18 @@ export async function remove(view, name) {
       dispatchEvent(new Event('hashchange'));
       return;
     }
-    const done = isFolder ? `${plural(keys.length, 'key')} deleted. ` : `“${name}” is deleted. `;
-    say(done, past.data.enabled && writes('Put back', () => undo(name, keys, past.index)));
+    const done = isPrefix ? `${plural(keys.length, 'key')} deleted. ` : `“${name}” is deleted. `;
+    say(done, past.data.enabled && writes('Restore', () => undo(name, keys, past.index)));
     location.hash = address('keys', name.replace(/[^/]*\/?$/, ''));
   };
   view.show(
     crumbs(name),
-    title(`Delete ${what}${isFolder ? ` with ${plural(keys.length, 'key')}` : ''}?`),
+    title(`Delete ${what}${isPrefix ? ` with ${plural(keys.length, 'key')}` : ''}?`),
     held.length > 0 && h('div.box.bad', {}, ...held.map(({ key, holder }) => warning(key, holder))),
-    isFolder &&
+    isPrefix &&
       h('p', {}, 'These keys go: ', h('span.mono', {}, named(keys.map((key) => key.slice(name.length) || key))), '.'),
     past.data.enabled
-      ? h('p', {}, `You can put ${keys.length === 1 ? 'it' : 'all of them'} back for 30 days.`)
+      ? h('p', {}, `You can restore ${keys.length === 1 ? 'it' : 'all of them'} for 30 days.`)
       : h('p', {}, h('strong', {}, 'This cannot be undone'), `: no history is kept. ${past.data.why_not ?? ''}`),
     isTyped && h('div.field', {}, h('label', { for: 'name' }, `To confirm, type ${name}`), confirmed),
     complaint(),
@@ -78,7 +78,7 @@ export async function remove(view, name) {
       'div.actions',
       {},
       writes(
-        isFolder ? `Delete ${plural(keys.length, 'key')}` : 'Delete',
+        isPrefix ? `Delete ${plural(keys.length, 'key')}` : 'Delete',
         () => sure().catch((error) => complain(`Not deleted: ${error.message}`)),
         'bad',
       ),
@@ -98,16 +98,16 @@ const warning = (key, holder) =>
  * Finds the locks that are held now, as far as the visitor may see them.
  *
  * @param {string} name
- * @param {boolean} isFolder
+ * @param {boolean} isPrefix
  * @param {AbortSignal} signal
  */
-async function locks(name, isFolder, signal) {
+async function locks(name, isPrefix, signal) {
   if (!(await may('operator', 'read'))) return [];
   const sessions = /** @type {SessionRow[]} */ ((await read('cluster/sessions', signal)).data.sessions);
   const held = sessions.flatMap((session) =>
     session.locks.map(({ key }) => ({ key, holder: `“${session.name || session.id}” on ${session.node}` })),
   );
-  return held.filter(({ key }) => (isFolder ? key.startsWith(name) : key === name));
+  return held.filter(({ key }) => (isPrefix ? key.startsWith(name) : key === name));
 }
 
 /**
@@ -116,14 +116,14 @@ async function locks(name, isFolder, signal) {
  * @param {number} index that of the history before the deletion
  */
 async function undo(name, keys, index) {
-  say(`Putting back ${plural(keys.length, 'key')}…`);
+  say(`Restoring ${plural(keys.length, 'key')}…`);
   try {
     const isWanted = new Set(keys);
     say(await restoreDeleted(name, index + 1, Number.MAX_SAFE_INTEGER - 1, ({ key }) => isWanted.has(key)));
   } catch (error) {
     const why = error instanceof Error ? error.message : String(error);
     say(
-      `Not everything is back: ${why} `,
+      `Not everything is restored: ${why} `,
       writes('Try again', () => undo(name, keys, index)),
     );
   }

@@ -157,6 +157,43 @@ export function table(about, columns, rows) {
 }
 
 /**
+ * A list of terms with their values.
+ *
+ * @param {...([term: string, value: Child] | false)} rows
+ */
+export const facts = (...rows) =>
+  h(
+    'dl',
+    {},
+    rows.map((row) => row && [h('dt', {}, row[0]), h('dd', {}, row[1])]),
+  );
+
+/**
+ * A search field. Its text is the parameter `find` of the address.
+ *
+ * @param {View} view
+ * @param {string} label
+ * @param {() => unknown} draw
+ */
+export function searchField(view, label, draw) {
+  const typed = () => view.query.get('find') ?? '';
+  const oninput = (/** @type {Event} */ event) => {
+    view.keep({ find: /** @type {HTMLInputElement} */ (event.target).value.trim() });
+    draw();
+  };
+  const input = h('input', { id: 'find', type: 'search', value: typed(), autocomplete: 'off', oninput });
+  return {
+    field: h('div.field', { 'data-key': 'find' }, h('label', { for: 'find' }, label), input),
+    typed,
+    /** Returns a test for texts that contain the typed one, in upper or lower case. */
+    matcher() {
+      const part = typed().toLowerCase();
+      return (/** @type {string} */ text) => text.toLowerCase().includes(part);
+    },
+  };
+}
+
+/**
  * Keeps the rows of a view in their first order, so that nothing moves under the pointer. New rows come last.
  *
  * @template T
@@ -175,14 +212,14 @@ export function steady(name) {
 }
 
 /**
- * Links to the folders above a key.
+ * Links to the prefixes above a key.
  *
  * @param {string} key
  */
 export function crumbs(key) {
-  const folders = key.replace(/\/$/, '').split('/').slice(0, -1);
+  const parts = key.replace(/\/$/, '').split('/').slice(0, -1);
   /** @type {Child[]} */
-  const above = folders.map((name, at) => [' / ', link('keys', `${folders.slice(0, at + 1).join('/')}/`, name || '/')]);
+  const above = parts.map((name, at) => [' / ', link('keys', `${parts.slice(0, at + 1).join('/')}/`, name || '/')]);
   return h('p.path', {}, link('keys', '', 'Keys'), ...above);
 }
 
@@ -190,15 +227,15 @@ export function crumbs(key) {
  * Says why a list is empty, if the visitor may not see its entries.
  *
  * @param {string} what
- * @param {string} right
+ * @param {string} permission
  */
-export const unseen = (what, right) => [
+export const unseen = (what, permission) => [
   title(`You may not see any ${what}`),
   h(
     'p',
     {},
-    'This needs the right ',
-    h('code', {}, right),
+    'This needs the permission ',
+    h('code', {}, permission),
     '. ',
     link('access', '', 'Sign in'),
     ' with a token that has it.',

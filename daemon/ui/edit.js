@@ -17,7 +17,7 @@ import { by, text } from './value.js';
 
 /**
  * @param {View} view
- * @param {string} name a key, or the folder of a new one
+ * @param {string} name a key, or the prefix of a new one
  */
 export async function edit(view, name) {
   const place = `${PLACE} draft ${name}`;
@@ -67,7 +67,7 @@ function form(view, place, draft, isKept = false) {
   const onsubmit = (/** @type {Event} */ event) => {
     event.preventDefault();
     if (!key && named.value.endsWith('/')) {
-      complain('A name that ends in / would be a folder. Add the name of the key.');
+      complain('A name that ends in / would be a prefix. Add the name of the key.');
       return;
     }
     const breaks = isObject(text(base?.Value) ?? '') && !isObject(draft.value);
@@ -87,7 +87,7 @@ function form(view, place, draft, isKept = false) {
     h(
       'form',
       { onsubmit },
-      !key && h('div.field', {}, h('label', { for: 'name' }, 'Name, with its folders'), named),
+      !key && h('div.field', {}, h('label', { for: 'name' }, 'Name, with its prefix'), named),
       h('div.field', {}, h('label', { for: 'value' }, 'Value'), area),
       complaint(),
       h('div.actions', {}, submit, button('Cancel', cancel)),

@@ -2,10 +2,11 @@
 
 import { keyPath, read } from './api.js';
 import { h, link, table, title } from './dom.js';
-import { condition, members } from './hosts.js';
+import { checkTable, condition, members } from './hosts.js';
 import { live } from './live.js';
 import { allProblems, problemTable } from './overview.js';
 import { may } from './sign_in.js';
+import { duration, parseDuration } from './time.js';
 
 /**
  * @param {View} view
@@ -36,8 +37,6 @@ export function host(view, name) {
         ...ofLocks(sessions),
       ];
       const here = problems.filter((problem) => problem.name === name || problem.hosts.includes(name));
-      const rank = (/** @type {Check} */ { Status }) => ['critical', 'warning', 'passing'].indexOf(Status);
-      const sorted = [...checks].sort((a, b) => rank(a) - rank(b));
       view.show(
         path,
         title(name),
@@ -47,9 +46,9 @@ export function host(view, name) {
         rows.length
           ? table('What a restart of this host does', [['What'], ['Then']], rows)
           : h('p', {}, 'Nothing stops: no service is registered here.'),
-        !mayLock && h('p.quiet.below', {}, 'Its locks are not listed: that needs the right operator:read.'),
+        !mayLock && h('p.quiet.below', {}, 'Its locks are not listed: that needs the permission operator:read.'),
         h('h2', {}, 'Checks'),
-        table('Checks', [['State', 'narrow'], ['Check'], ['Output']], sorted.map(check)),
+        checkTable(checks),
       );
     },
   );
@@ -92,18 +91,14 @@ function ofServices(here, checks, everywhere) {
 
 /** @param {SessionRow[]} sessions */
 function ofLocks(sessions) {
-  return sessions.flatMap(({ id, name, ttl, behavior, locks }) =>
+  return sessions.flatMap(({ id, name, ttl, behavior, checks, locks }) =>
     locks.map(({ key }) => {
-      const end = behavior === 'delete' ? 'is deleted' : 'is free';
-      const time = ttl ? `after at most twice ${ttl}` : 'when the host fails';
-      const then = `${end} ${time}. “${name || id}” holds it now.`;
+      const end = behavior === 'delete' ? 'is deleted' : 'is released';
+      const cause = checks.length ? 'when a check of its session fails' : 'only when its session is ended';
+      // As in Consul, a session expires after twice its TTL.
+      const time = ttl ? `within ${duration(2 * parseDuration(ttl))}` : cause;
+      const then = [`${end} ${time}. `, link('sessions', id, name || id), ' holds it now.'];
       return { key: `lock ${key}`, cells: [['Lock ', link('keys', key, h('span.mono', {}, key))], then] };
     }),
   );
-}
-
-/** @param {Check} check */
-function check({ CheckID, Name, Status, Output, ServiceName }) {
-  const name = ServiceName ? `${ServiceName}: ${Name}` : Name;
-  return { key: CheckID, cells: [condition(Status), name, h('span.said', {}, Output)] };
 }

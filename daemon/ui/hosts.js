@@ -26,6 +26,23 @@ export function condition(status) {
   return status === 'warning' ? state('warn', 'Warns') : state('good', 'Works');
 }
 
+/**
+ * Lists checks, the failing ones first.
+ *
+ * @param {Check[]} checks
+ */
+export function checkTable(checks) {
+  const rank = (/** @type {Check} */ { Status }) => ['critical', 'warning', 'passing'].indexOf(Status);
+  const row = (/** @type {Check} */ { CheckID, Name, Status, Output, Notes, ServiceName }) => ({
+    key: CheckID,
+    cells: [
+      condition(Status),
+      [`${ServiceName || 'Host'}: ${Name || CheckID}`, [Notes, Output].map((text) => text && h('span.said', {}, text))],
+    ],
+  });
+  return table('Checks', [['State', 'narrow'], ['Check']], [...checks].sort((a, b) => rank(a) - rank(b)).map(row));
+}
+
 /** @param {View} view */
 export function hosts(view) {
   const order = steady((/** @type {HostRow} */ host) => host.name);

@@ -2,7 +2,7 @@
 
 import { Refusal, ask, askUndoable, keyPath, read } from './api.js';
 import { diff } from './diff.js';
-import { address, button, crumbs, h, say, title, writes } from './dom.js';
+import { address, button, crumbs, h, link, say, title, writes } from './dom.js';
 import { live } from './live.js';
 import { may } from './sign_in.js';
 import { when } from './time.js';
@@ -53,7 +53,8 @@ export function key(view, key) {
       crumbs(key),
       title(name),
       changed ?? h('p.quiet', {}, `${size(length)}.`),
-      entry.Session && h('div.box', {}, h('p', {}, `Session ${entry.Session} holds the lock of this key.`)),
+      entry.Session &&
+        h('div.box', {}, h('p', {}, 'Session ', link('sessions', entry.Session), ' holds the lock of this key.')),
       value === null
         ? h('p', {}, 'The value is not text.')
         : h('pre', { tabindex: 0, role: 'region', 'aria-label': 'Value' }, isCut ? value.slice(0, SHOWN_MAX) : value),
@@ -83,7 +84,7 @@ export function key(view, key) {
     const forget = () =>
       ask(keyPath('cluster/history', key), { method: 'DELETE' }).then(done('The old values are forgotten.'));
     const question = [
-      h('p', {}, 'Forget all old values of this key? They cannot be put back. Backups keep their copies.'),
+      h('p', {}, 'Forget all old values of this key? They cannot be restored. Backups keep their copies.'),
       h(
         'div.actions',
         {},
@@ -129,7 +130,7 @@ export function key(view, key) {
         h('strong', {}, when(time)),
         h('span', {}, by(writer, kind)),
         h('span.quiet', {}, `${WORDS[kind].toLowerCase()} it`),
-        old && mayWrite && !isAsked && writes('Put back the old value…', askFor(String(index))),
+        old && mayWrite && !isAsked && writes('Restore the old value…', askFor(String(index))),
       ),
       isAsked && old
         ? question(entry, old)
@@ -144,16 +145,16 @@ export function key(view, key) {
   function question(entry, old) {
     const now = text(entry?.Value ?? '');
     const then = typeof old.value === 'string' ? text(old.value) : null;
-    const putBack = () => restore(key, old, entry?.ModifyIndex ?? 0).then(done('The old value is back.'));
+    const accept = () => restore(key, old, entry?.ModifyIndex ?? 0).then(done('The old value is restored.'));
     return h(
       'div.box',
       { tabindex: -1 },
-      h('p', {}, h('strong', {}, 'Put back this value?'), ` It is from ${new Date(old.time).toLocaleString('en-GB')}.`),
+      h('p', {}, h('strong', {}, 'Restore this value?'), ` It is from ${new Date(old.time).toLocaleString('en-GB')}.`),
       now !== null && then !== null && diff(now, then, 'From the value of now to the old one'),
       h(
         'div.actions',
         {},
-        writes('Put back', () => putBack().catch(view.fail), 'main'),
+        writes('Restore', () => accept().catch(view.fail), 'main'),
         button('Cancel', askFor('')),
       ),
     );
@@ -212,7 +213,7 @@ export async function restore(key, old, index) {
 }
 
 /**
- * Reads an old value that is too long for the usual answer.
+ * Reads an old value that is too long for the usual response.
  *
  * @param {string} key
  * @param {number} index

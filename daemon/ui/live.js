@@ -1,13 +1,15 @@
-/** Answers that stay current: one waiting request for each visible tab, and none for a hidden one. */
+/** Responses that stay current: one blocking query for each visible tab, and none for a hidden one. */
 
 import { Refusal, read, session } from './api.js';
 
-/** A waiting request ends after this time, and then also notices that the leader is lost. */
+/** A blocking query ends after this time, and then also notices that the leader is lost. */
 const WAIT = '10s';
 /** At most one change of the page in this time. */
 const PAUSE_MS = 1_000;
+/** The pause between two requests to a route without blocking queries. */
+const POLL_MS = 5_000;
 /** The pause between two attempts during an outage. */
-const OUTAGE_PAUSE_MS = 2_000;
+export const OUTAGE_PAUSE_MS = 2_000;
 
 /**
  * Waits, but not longer than the signal allows.
@@ -74,7 +76,7 @@ export function live(view, path, draw, drawFailure) {
         await draw(answer.data, answer.filtered);
         index = answer.index;
         isDrawn = true;
-        await pause(session.outage ? OUTAGE_PAUSE_MS : PAUSE_MS, signal);
+        await pause(session.outage ? OUTAGE_PAUSE_MS : index ? PAUSE_MS : POLL_MS, signal);
       } catch (error) {
         if (signal.aborted) continue;
         const isRefused = error instanceof Refusal && error.status < 500 && error.status !== 429;

@@ -8,6 +8,16 @@ import { by } from './value.js';
 
 const DAY_MS = 86_400_000;
 
+/** @type {Partial<Record<Problem['kind'], string>>} */
+const RUNBOOKS = {
+  quorum: 'no-leader',
+  service: 'services-failing',
+  member: 'node-down',
+  host: 'services-failing',
+  certificate: 'certificates',
+  backup: 'backup-restore',
+};
+
 /** @param {View} view */
 export function overview(view) {
   const order = steady((/** @type {Problem} */ problem) => problem.id);
@@ -59,10 +69,17 @@ function shown({ headline, count, planned = [], hidden = [], unknown = [], clust
   // A dead host is one row. It names what fails with it.
   const causes = problems.filter((problem) => !problem.explained_by);
   const explained = problems.length - causes.length;
+  // Only the cluster's operators get this problem, but every response says whether the node knows a leader.
+  const isLeaderless = cluster.id ? !cluster.leader : outage?.silent === false;
+  const isUntold = isLeaderless && !problems.some(({ kind }) => kind === 'quorum');
+  const nodes = link('hosts', '', `${cluster.working} of ${cluster.members} nodes`);
+  const reserve = `, and ${['none', 'one'][cluster.may_fail] ?? cluster.may_fail} may fail. `;
+  const majority = '. Writes need a majority of the voters. ';
   return [
-    title(headline ?? shortened(count)),
-    h('p', {}, link('hosts', '', `${cluster.working} of ${cluster.members} nodes`), ` work, ${rest(cluster)}`),
-    unknown.map((sentence) => h('p', {}, sentence)),
+    title(isUntold ? 'This node reaches no leader, so writes fail' : (headline ?? shortened(count))),
+    h('p', {}, nodes, cluster.working === 1 ? ' works' : ' work', isLeaderless ? majority : reserve, backup(cluster)),
+    isUntold && h('p', {}, nextStep('start the nodes that are down', 'no-leader')),
+    unknown.map((sentence) => h('p', {}, `${capital(sentence)}.`)),
     causes.length > 0 && h('h2', {}, heading),
     causes.length > 0 && problemTable(heading, causes),
     count > problems.length && h('p.quiet.below', {}, `The worst ${causes.length} of ${count - explained} problems.`),
@@ -73,7 +90,11 @@ function shown({ headline, count, planned = [], hidden = [], unknown = [], clust
     ],
     h('h2', {}, 'Changed last'),
     changes.length
-      ? table('Keys that changed last', [['Key'], ['By', 'wide'], ['When', 'narrow']], changes.map(changed))
+      ? table(
+          'Keys that changed last',
+          [['Key'], ['Change', 'narrow'], ['By', 'wide'], ['When', 'narrow']],
+          changes.map(changed),
+        )
       : h('p.quiet', {}, 'No change of a key is known.'),
     h('p.below', {}, link('changes', '', 'All changes')),
   ];
@@ -95,44 +116,65 @@ export const allProblems = async (signal) => (await read('cluster/problems?all',
 const shortened = (count) =>
   session.outage ? 'The cluster has no leader' : count ? plural(count, 'problem') : 'No failure is known';
 
+/** @param {string} text */
+export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+
 /** @param {Problems['cluster']} cluster */
-function rest({ id, may_fail, last_backup, last_backup_test }) {
-  const more = may_fail === 0 ? 'and none may fail.' : `and ${may_fail === 1 ? 'one' : may_fail} may fail.`;
-  if (!last_backup) return id ? `${more} There is no backup yet.` : more;
+function backup({ id, last_backup, last_backup_test }) {
+  if (!last_backup) return id && ['There is ', link('backups', '', 'no backup'), ' yet.'];
   const isOld = last_backup_test && Date.now() - last_backup_test > 14 * DAY_MS;
   const tested = last_backup_test ? `${isOld ? 'last ' : ''}tested ${clock(last_backup_test)}` : 'not tested yet';
-  return `${more} Last backup ${clock(last_backup)}, ${tested}.`;
+  return [link('backups', '', 'Last backup'), ` ${clock(last_backup)}, ${tested}.`];
 }
+
+/**
+ * @param {string} step
+ * @param {string} [runbook] its name
+ */
+const nextStep = (step, runbook) => [
+  h('span.next', {}, 'Next step: ', h('code', {}, step)),
+  runbook &&
+    h('span.said', { title: 'Installed in /usr/share/konsul' }, 'See ', h('code', {}, `runbooks/${runbook}.md`)),
+];
 
 /**
  * @param {string} about
  * @param {Problem[]} problems
  */
 export const problemTable = (about, problems) =>
-  table(about, [['State', 'narrow'], ['What'], ['Since', 'narrow']], problems.map(row));
+  table(
+    about,
+    [
+      ['State', 'narrow'],
+      ['What', 'full'],
+      ['Since', 'narrow'],
+    ],
+    problems.map(row),
+  );
 
 /** @param {Problem} problem */
-function row({ id, kind, severity, name, title = '', text, output, cause = output, since }) {
+function row({ id, kind, severity, name, title = '', text, output, cause = output, since, next }) {
   const isBad = severity === 'critical';
   const word = kind === 'maintenance' ? 'Maintenance' : isBad ? (kind === 'service' ? 'Down' : 'Failed') : 'Warning';
-  const view = { service: 'services', host: 'hosts', member: 'hosts' }[/** @type {string} */ (kind)];
+  const view = { service: 'services', host: 'hosts', member: 'hosts', backup: 'backups' }[/** @type {string} */ (kind)];
   const what = title || text;
+  const runbook = kind === 'host' && text.endsWith(' is silent') ? 'agent-silent' : RUNBOOKS[kind];
   return {
     key: id,
     cells: [
       state(isBad ? 'bad' : 'warn', word),
-      [view ? link(view, name, what) : what, cause && h('span.said', {}, cause)],
-      when(since),
+      [view ? link(view, name, what) : what, cause && h('span.said', {}, cause), next && nextStep(next, runbook)],
+      since ? when(since) : null,
     ],
   };
 }
 
 /** @param {Change} change the newest one of its group */
 function changed({ key, index, writer, kind, time, group }) {
-  const folder = group?.folder ?? '';
+  const prefix = group?.folder ?? '';
   const what =
     group && group.keys > 1
-      ? [link('changes', folder, plural(group.keys, 'key')), folder && [' in ', h('span.mono', {}, folder)]]
+      ? [link('changes', prefix, plural(group.keys, 'key')), prefix && [' in ', h('span.mono', {}, prefix)]]
       : link('keys', key, h('span.mono', {}, key));
-  return { key: `${index} ${key}`, cells: [what, by(writer, kind), when(time)] };
+  return { key: `${index} ${key}`, cells: [what, kind, by(writer, kind), when(time)] };
 }

@@ -1,7 +1,8 @@
 /** One service: which instances clients get, and why they do not get the others. */
 
 import { ask, keyPath } from './api.js';
-import { button, h, link, plural, say, state, steady, table, title, writes } from './dom.js';
+import { button, h, link, plural, say, steady, table, title, writes } from './dom.js';
+import { endpoint, instanceAddress, isLeftOut, usage } from './instance.js';
 import { live } from './live.js';
 import { may } from './sign_in.js';
 
@@ -9,9 +10,6 @@ const ROWS_MAX = 500;
 
 /** @param {Instance} instance */
 const idOf = ({ Node, Service }) => `${Node.Node} ${Service.ID}`;
-
-/** @param {Instance} instance */
-const isLeftOut = ({ Checks }) => Checks.some((check) => check.Status === 'critical');
 
 /**
  * @param {View} view
@@ -60,20 +58,24 @@ export function service(view, name) {
     const failing = Checks.filter((check) => check.Status !== 'passing');
     const passing = Checks.length - failing.length;
     const reasons = failing.map((check) =>
-      h('p', {}, h('strong', {}, `${check.Name} ${isOut ? 'fails' : 'warns'}.`), ` ${check.Output}`),
+      h(
+        'p',
+        {},
+        h('strong', {}, `${check.Name} ${check.Status === 'critical' ? 'fails' : 'warns'}.`),
+        ` ${check.Output}`,
+      ),
     );
     const rest = passing ? `${plural(passing, 'check')} ${passing === 1 ? 'passes' : 'pass'}` : 'No check passes';
-    const word = isOut ? state('bad', 'Left out') : state(failing.length ? 'warn' : 'good', 'In use');
-    const at = ` ${Service.Address || Node.Address}${Service.Port ? `:${Service.Port}` : ''}`;
+    const tags = Service.Tags?.length ? `. Tags: ${Service.Tags.join(', ')}` : '';
     return {
       key: idOf(instance),
       cells: [
-        word,
+        usage(instance),
         [
-          link('hosts', Node.Node),
-          at,
+          h('a', { href: instanceAddress(instance) }, `${Service.ID} on ${Node.Node}`),
+          ` ${endpoint(instance)}`,
           ...reasons,
-          h('span.said', {}, Checks.length ? rest : 'It has no check'),
+          h('span.said', {}, Checks.length ? rest : 'It has no check', tags),
           isOut && mayRemove && removal(instance),
         ],
       ],

@@ -1,70 +1,49 @@
-/** All services, those with a problem first. */
+/** All services with the number of their healthy instances, those with a problem first. */
 
-import { button, h, link, plural, state, table, title, unseen } from './dom.js';
+import { session } from './api.js';
+import { button, h, link, plural, searchField, state, steady, table, title, unseen } from './dom.js';
 import { live } from './live.js';
-import { allProblems } from './overview.js';
+import { clock } from './time.js';
 
 /** Browsers draw this many rows at once without a delay. */
 const ROWS_MAX = 500;
 
-/** @param {ServiceRow} service */
-const instances = ({ passing, warning, critical }) => passing + warning + critical;
-
-/** @typedef {Map<string, Problem['severity']>} Failing the services that have a problem */
+/** @type {[kind: 'bad' | 'warn' | 'good', word: string][]} By rank. */
+const STATES = [
+  ['bad', 'Down'],
+  ['warn', 'Degraded'],
+  ['warn', 'Warns'],
+  ['good', 'Works'],
+];
 
 /**
+ * The counts decide, because the list of problems names a dead host, and not each service that loses an instance.
+ *
  * @param {ServiceRow} service
- * @param {Failing} failing
  */
-const rank = ({ name, warning }, failing) =>
-  failing.has(name) ? (failing.get(name) === 'critical' ? 0 : 1) : warning ? 2 : 3;
+const rank = ({ passing, warning, critical }) => (critical ? (passing + warning ? 1 : 0) : warning ? 2 : 3);
 
 /** @param {View} view */
 export function services(view) {
+  const order = steady((/** @type {ServiceRow} */ service) => service.name);
+  const search = searchField(view, 'Find by name or tag', draw);
   /** @type {ServiceRow[]} */
   let rows = [];
-  /** @type {Failing} */
-  let failing = new Map();
-  /** @type {Map<string, number>} */
-  const places = new Map();
-  let typed = view.query.get('find') ?? '';
-  let isWhole = view.query.has('all');
-  let isFiltered = false;
-
-  const input = h('input', {
-    id: 'find',
-    type: 'search',
-    value: typed,
-    autocomplete: 'off',
-    oninput: (/** @type {Event} */ event) => {
-      typed = /** @type {HTMLInputElement} */ (event.target).value.trim().toLowerCase();
-      view.keep({ find: typed });
-      draw();
-    },
-  });
-  const field = h('div.field', {}, h('label', { for: 'find' }, 'Find by name or tag'), input);
 
   function draw() {
-    const fits = (/** @type {string} */ text) => text.toLowerCase().includes(typed);
-    const found = rows.filter(({ name, tags }) => !typed || fits(name) || tags.some(fits));
-    const shown = isWhole ? found : found.slice(0, ROWS_MAX);
+    const fits = search.matcher();
+    const found = rows.filter(({ name, tags }) => fits(name) || tags.some(fits));
+    const shown = view.query.has('all') ? found : found.slice(0, ROWS_MAX);
     const showAll = () => {
-      isWhole = true;
       view.keep({ all: 'yes' });
       draw();
     };
-    if (rows.length === 0 && isFiltered) return view.show(...unseen('service', 'service:read'));
     view.show(
-      title(answer(rows, failing)),
+      title(answer(rows)),
       rows.length === 0 && h('p', {}, 'Register one: ', h('code', {}, 'konsulctl services register')),
-      rows.length > 0 && field,
-      typed && h('p.quiet', { role: 'status' }, `${found.length} of ${plural(rows.length, 'service')}`),
-      shown.length > 0 &&
-        table(
-          'Services',
-          COLUMNS,
-          shown.map((service) => row(service, failing)),
-        ),
+      rows.length > 0 && search.field,
+      search.typed() && h('p.quiet', { role: 'status' }, `${found.length} of ${plural(rows.length, 'service')}`),
+      shown.length > 0 && table('Services', COLUMNS, shown.map(row)),
       found.length > shown.length && h('p.below', {}, button(`Show all ${found.length}`, showAll)),
     );
   }
@@ -72,57 +51,37 @@ export function services(view) {
   live(
     view,
     () => 'cluster/services',
-    async (/** @type {ServiceRow[]} */ data, filtered) => {
-      const problems = await allProblems(view.signal);
-      const ofServices = problems.filter(({ kind }) => kind === 'service');
-      failing = new Map(ofServices.map(({ name, severity }) => [name, severity]));
-      isFiltered = filtered;
-      // Rows keep their place while the view is open.
-      for (const { name } of [...data].sort((a, b) => rank(a, failing) - rank(b, failing))) {
-        if (!places.has(name)) places.set(name, places.size);
-      }
-      rows = [...data].sort((a, b) => (places.get(a.name) ?? 0) - (places.get(b.name) ?? 0));
+    (/** @type {ServiceRow[]} */ data, filtered) => {
+      if (data.length === 0 && filtered) return view.show(unseen('service', 'service:read'));
+      rows = order(data.sort((a, b) => rank(a) - rank(b)));
       draw();
     },
   );
 }
 
 /** @type {[string, string?][]} */
-const COLUMNS = [['State', 'narrow'], ['Service'], ['Instances', 'number'], ['Tags', 'wide']];
+const COLUMNS = [['State', 'narrow'], ['Service'], ['Healthy', 'number'], ['Tags', 'wide']];
 
-/**
- * @param {ServiceRow[]} rows
- * @param {Failing} failing
- */
-function answer(rows, failing) {
-  const count = rows.filter(({ name }) => failing.has(name)).length;
+/** @param {ServiceRow[]} rows */
+function answer(rows) {
   if (rows.length === 0) return 'No service is registered yet';
-  if (count === 0) return rows.length === 1 ? 'The only service works' : `All ${plural(rows.length, 'service')} work`;
-  return `${count} of ${plural(rows.length, 'service')} ${count === 1 ? 'has' : 'have'} a problem`;
+  // Without a leader, the cluster records no failure, not even that of the missing nodes.
+  if (session.outage) return `The health of services is unknown since ${clock(session.outage.since)}`;
+  const [down, degraded] = [0, 1].map((wanted) => rows.filter((service) => rank(service) === wanted).length);
+  const are = (/** @type {number} */ count) => (count === 1 ? 'is' : 'are');
+  const some = (/** @type {number} */ count) => `${count} of ${plural(rows.length, 'service')} ${are(count)}`;
+  if (down) return `${some(down)} down${degraded ? `, and ${degraded} ${are(degraded)} degraded` : ''}`;
+  if (degraded) return `${some(degraded)} degraded`;
+  return rows.length === 1 ? 'The only service works' : `All ${plural(rows.length, 'service')} work`;
 }
 
-/**
- * @param {ServiceRow} service
- * @param {Failing} failing
- */
-function condition(service, failing) {
-  const { name, warning, critical } = service;
-  const all = instances(service);
-  if (failing.get(name) === 'critical') return state('bad', 'Down');
-  if (failing.has(name)) return state('warn', `${critical} of ${all} ${critical === 1 ? 'fails' : 'fail'}`);
-  return warning ? state('warn', `${warning} of ${all} ${warning === 1 ? 'warns' : 'warn'}`) : state('good', 'Works');
+/** @param {ServiceRow} service */
+function row(service) {
+  const { name, passing, warning, critical, tags } = service;
+  const healthy = [passing + warning, passing + warning + critical].map((count) => count.toLocaleString('en'));
+  const word = session.outage ? state('warn', 'Unknown') : state(...STATES[rank(service)]);
+  return {
+    key: name,
+    cells: [word, link('services', name), healthy.join(' of '), tags.join(', ')],
+  };
 }
-
-/**
- * @param {ServiceRow} service
- * @param {Failing} failing
- */
-const row = (service, failing) => ({
-  key: service.name,
-  cells: [
-    condition(service, failing),
-    link('services', service.name),
-    instances(service).toLocaleString('en'),
-    service.tags.join(', '),
-  ],
-});

@@ -15,7 +15,29 @@ const known = new Map();
 const hasEnded = () => session.token !== '' && session.since <= Number(ofBrowser.get(PLACE));
 if (hasEnded()) store(NOBODY);
 
+/** A token that the node accepts, but cannot describe without a leader. */
+export const UNNAMED = { AccessorID: '', Description: '' };
+
 let identity = identify();
+
+/**
+ * Describes the token of the visitor. Throws a refusal if the cluster does not know it.
+ *
+ * @returns {Promise<Token>}
+ */
+async function ownToken() {
+  try {
+    if (!session.outage) return (await ask('acl/token/self')).data;
+  } catch (error) {
+    if (!(error instanceof Refusal && error.status >= 500)) throw error;
+  }
+  // This route checks the token against the state of this node.
+  await ask('internal/acl/authorize', { method: 'POST', body: '[]' });
+  return UNNAMED;
+}
+
+/** @param {Token} token */
+export const tokenName = ({ Description, AccessorID }) => Description || `token ${AccessorID.slice(0, 8)}`;
 
 /** @returns {Promise<{ mode: AccessMode['mode'], token: Token | null }>} */
 async function identify() {
@@ -23,7 +45,7 @@ async function identify() {
   const { mode } = await meet();
   if (mode === 'off' || !session.token) return { mode, token: null };
   try {
-    return { mode, token: (await ask('acl/token/self')).data };
+    return { mode, token: await ownToken() };
   } catch (error) {
     if (!(error instanceof Refusal && error.status === 403)) throw error;
     if (session.token) say('Your token is unknown, or it has expired. Sign in again.');
@@ -41,10 +63,10 @@ export function whoNow() {
   return who();
 }
 
-/** Draws the view again if access control was switched on or off meanwhile. */
+/** Draws the view again if access control was switched on or off meanwhile, or if the token now has a name. */
 export async function renew() {
-  const { mode } = await who();
-  if (session.outage || (await meet(true)).mode === mode) return;
+  const { mode, token } = await who();
+  if (session.outage || ((await meet(true)).mode === mode && token !== UNNAMED)) return;
   identity = identify();
   dispatchEvent(new Event('identity'));
 }
@@ -84,7 +106,7 @@ export async function signIn(token) {
   const next = { token, cluster, since: Date.now() };
   Object.assign(session, next);
   try {
-    await ask('acl/token/self');
+    await ownToken();
   } catch (error) {
     Object.assign(session, before);
     throw error;
@@ -100,20 +122,20 @@ export function signOut() {
 }
 
 /**
- * Asks which of these rights the visitor has.
+ * Asks which of these permissions the visitor has.
  *
- * @param {Right[]} rights
+ * @param {Permission[]} permissions
  * @returns {Promise<boolean[]>}
  */
-export async function allowed(rights) {
+export async function allowed(permissions) {
   const { mode } = await who();
-  if (mode !== 'on') return rights.map(() => true);
-  const { data } = await ask('internal/acl/authorize', { method: 'POST', body: JSON.stringify(rights) });
-  return data.map((/** @type {Right} */ right) => Boolean(right.Allow));
+  if (mode !== 'on') return permissions.map(() => true);
+  const { data } = await ask('internal/acl/authorize', { method: 'POST', body: JSON.stringify(permissions) });
+  return data.map((/** @type {Permission} */ { Allow }) => Boolean(Allow));
 }
 
 /**
- * Returns whether the visitor has a right, so that the page only shows buttons that work.
+ * Returns whether the visitor has a permission, so that the page only shows buttons that work.
  *
  * @param {string} resource
  * @param {string} access
@@ -121,12 +143,12 @@ export async function allowed(rights) {
  * @returns {Promise<boolean>}
  */
 export function may(resource, access, name = '') {
-  const right = `${resource}:${access} ${name}`;
-  let answer = known.get(right);
+  const permission = `${resource}:${access} ${name}`;
+  let answer = known.get(permission);
   if (!answer) {
     answer = allowed([{ Resource: resource, Access: access, Segment: name }]).then(([isAllowed]) => isAllowed);
-    known.set(right, answer);
-    answer.catch(() => known.delete(right));
+    known.set(permission, answer);
+    answer.catch(() => known.delete(permission));
   }
   return answer.catch((error) => {
     if (error instanceof Refusal || error instanceof TypeError) return false;

@@ -19,7 +19,30 @@ export function clock(ms) {
   const days = Math.round((midnight(today) - midnight(date)) / DAY_MS);
   if (days === 0) return CLOCK.format(date);
   if (days === 1) return `yesterday ${CLOCK.format(date)}`;
-  return `${(date.getFullYear() === today.getFullYear() ? DAY : DAY_OF_YEAR).format(date)} ${CLOCK.format(date)}`;
+  const day = (date.getFullYear() === today.getFullYear() ? DAY : DAY_OF_YEAR).format(date);
+  // A narrow column breaks the line only before the time of day.
+  return `${day.replaceAll(' ', '\xa0')} ${CLOCK.format(date)}`;
+}
+
+/** @type {Record<string, number>} */
+const UNIT_MS = { h: 3_600_000, m: 60_000, s: 1_000, ms: 1 };
+
+/**
+ * Returns the milliseconds of a duration such as `1m30s`.
+ *
+ * @param {string} text
+ */
+export const parseDuration = (text) =>
+  [...text.matchAll(/([\d.]+)([^\d.]+)/g)].reduce((sum, [, count, unit]) => sum + +count * (UNIT_MS[unit] ?? 0), 0);
+
+/**
+ * Writes a duration, rounded up.
+ *
+ * @param {number} ms
+ */
+export function duration(ms) {
+  if (ms < 120_000) return `${Math.ceil(ms / 1_000)}\xa0s`;
+  return ms < 7_200_000 ? `${Math.ceil(ms / 60_000)}\xa0min` : `${Math.ceil(ms / 3_600_000)}\xa0h`;
 }
 
 /**

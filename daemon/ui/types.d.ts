@@ -90,7 +90,7 @@ interface KeyHistory {
 
 interface Problem {
   id: string;
-  kind: 'service' | 'host' | 'member' | 'quorum' | 'backup' | 'certificate' | 'maintenance';
+  kind: 'service' | 'host' | 'member' | 'quorum' | 'backup' | 'certificate' | 'maintenance' | 'notification';
   severity: 'critical' | 'warning';
   name: string;
   hosts: string[];
@@ -102,6 +102,8 @@ interface Problem {
   /** What fails, where, and what else fails because of it. */
   title?: string;
   cause?: string;
+  /** The next step for an operator. */
+  next?: string;
   /** The id of the problem that is the cause. */
   explained_by?: string | null;
 }
@@ -178,13 +180,16 @@ interface Check {
   Name: string;
   Status: string;
   Output: string;
+  Notes: string;
   ServiceID: string;
   ServiceName: string;
 }
 
+type Metadata = Record<string, string> | null;
+
 interface Instance {
-  Node: { Node: string; Address: string };
-  Service: { ID: string; Service: string; Address: string; Port: number; Tags: string[] | null };
+  Node: { Node: string; Address: string; Meta: Metadata };
+  Service: { ID: string; Service: string; Address: string; Port: number; Tags: string[] | null; Meta: Metadata };
   Checks: Check[];
 }
 
@@ -194,7 +199,9 @@ interface SessionRow {
   node: string;
   ttl: string;
   behavior: string;
+  expires_in_ms?: number | null;
   lock_delay_ms: number;
+  checks: string[];
   locks: { key: string }[];
 }
 
@@ -205,15 +212,47 @@ interface ClusterStatus {
   failure_tolerance: number;
 }
 
-interface Token {
-  AccessorID: string;
-  Description: string;
+/** A backup, or the test of one. */
+interface BackupDone {
+  time: string;
+  index: number;
+  bytes: number;
+}
+
+interface Backups {
+  saved?: BackupDone | null;
+  verified?: BackupDone | null;
+  /** The last one in the backup destination. */
+  on_shelf?: BackupDone | null;
+}
+
+/** The sources of the permissions of a token or a role. */
+interface Grants {
   Policies?: { Name: string }[];
   Roles?: { Name: string }[];
+  ServiceIdentities?: { ServiceName: string }[];
+  NodeIdentities?: { NodeName: string }[];
+}
+
+interface Token extends Grants {
+  AccessorID: string;
+  Description: string;
   ExpirationTime?: string;
 }
 
-interface Right {
+interface Role extends Grants {
+  Name: string;
+}
+
+interface Policy {
+  Name: string;
+  Description: string;
+  /** Absent in lists. */
+  Rules?: string;
+  Datacenters?: string[];
+}
+
+interface Permission {
   Resource: string;
   Access: string;
   Segment: string;

@@ -17,8 +17,8 @@ export async function deletion(cluster, browser) {
 
   const context = await newContext(browser);
   const visit = await Visit.open(context, `${cluster.nodes[0].http}/ui/#/keys/app/many/`);
-  await visit.click('Delete folder…');
-  await visit.heading(`Delete the folder “many/” with ${counted(KEYS + 1)}?`);
+  await visit.click('Delete prefix…');
+  await visit.heading(`Delete the prefix “many/” with ${counted(KEYS + 1)}?`);
   await visit.text('“app/many/lock” is a lock that “shop worker” on n1 holds now.');
   visit.mayWrite = true;
   await visit.click(`Delete ${counted(KEYS + 1)}`);
@@ -28,19 +28,21 @@ export async function deletion(cluster, browser) {
   // The visitor has not seen this key. Its name is not UTF-8.
   await cluster.ask('PUT', 'kv/app/many/%FF', 'new');
   await visit.click(`Delete ${counted(KEYS + 1)}`);
-  await visit.heading(`Delete the folder “many/” with ${counted(KEYS + 2)}?`);
+  await visit.heading(`Delete the prefix “many/” with ${counted(KEYS + 2)}?`);
   await visit.text('Nothing is deleted, because somebody else has just changed this.');
   await confirm();
   await visit.click(`Delete ${counted(KEYS + 2)}`);
   await visit.text(`${counted(KEYS + 2)} deleted.`);
   assert.equal(await cluster.ctl(['kv', 'export', 'app/many/']), '');
 
-  await visit.click('Put back');
-  await visit.text(`${counted(KEYS + 2)} put back.`);
+  await visit.click('Restore');
+  await visit.text(`${counted(KEYS + 2)} restored.`);
   assert.equal(await cluster.ask('GET', 'kv/app/many/%FF?raw'), '"new"');
   await Promise.all(['lock', '%FF'].map((name) => cluster.ask('DELETE', `kv/app/many/${name}`)));
   assert.equal(await cluster.ctl(['kv', 'export', 'app/many/']), before);
   await cluster.ask('PUT', `session/destroy/${session}`);
+  await visit.click('Overview', 'link');
+  await visit.page.getByRole('row', { name: `${counted(KEYS + 2)} in app/many/ deleted` }).waitFor();
   await visit.close();
   await context.close();
 }

@@ -23,9 +23,9 @@ export async function edit(cluster, browser) {
   await visit.page.getByRole('region', { name: 'Value' }).getByText('green').waitFor();
   assert.equal(await cluster.ctl(['kv', 'get', 'app/color']), 'green');
 
-  await visit.click('Put back the old value…');
-  await visit.click('Put back');
-  await visit.text('The old value is back.');
+  await visit.click('Restore the old value…');
+  await visit.click('Restore');
+  await visit.text('The old value is restored.');
   await visit.page.getByRole('region', { name: 'Value' }).getByText('blue').waitFor();
   visit.mayWrite = false;
   assert.equal(await cluster.ctl(['kv', 'get', 'app/color']), 'blue');

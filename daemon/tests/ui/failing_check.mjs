@@ -1,8 +1,9 @@
 import assert from 'node:assert/strict';
+import { existsSync } from 'node:fs';
 import { Visit, newContext } from './support.mjs';
 
-/** The number of requests for the first visit, until it shows its answer. */
-const REQUESTS_MAX = 25;
+/** The number of requests for the first visit, without the blocking queries that follow. */
+const REQUESTS_MAX = 30;
 
 export async function failing_check(cluster, browser) {
   const check = { TTL: '1h', Status: 'passing' };
@@ -10,7 +11,11 @@ export async function failing_check(cluster, browser) {
   const context = await newContext(browser);
   const visit = await Visit.open(context, `${cluster.nodes[0].http}/`);
   assert.ok(visit.page.url().endsWith('/ui/'), 'a browser is redirected');
-  assert.ok(visit.requests.length <= REQUESTS_MAX, `${visit.requests.length} requests`);
+  const requests = visit.requests.filter((url) => !url.includes('index='));
+  assert.ok(requests.length <= REQUESTS_MAX, requests.join(' '));
+
+  await visit.page.getByRole('link', { name: 'Konsul dc1' }).waitFor();
+  assert.match(await visit.page.title(), / – Konsul dc1$/);
 
   const row = visit.page.getByRole('row', { name: /shop/ });
   assert.equal(await row.count(), 0);
@@ -18,6 +23,9 @@ export async function failing_check(cluster, browser) {
   await row.getByText('disk full').waitFor();
   await row.getByText('Down', { exact: true }).waitFor();
   assert.equal(await row.locator('time').count(), 1, 'since when');
+  await row.getByText('Next step: konsulctl services shop').waitFor();
+  const [runbook] = /runbooks\/\S+/.exec(await row.getByText('runbooks/').textContent());
+  assert.ok(existsSync(new URL(`../../../${runbook}`, import.meta.url)), runbook);
   await row.getByRole('link', { name: /shop/ }).click();
   await visit.heading('shop');
   await visit.text('Clients find 0 of 1 instance.');

@@ -1,29 +1,24 @@
-// Looks at every view with axe-core. With UPDATE=1 it also takes the pictures of daemon/docs/ui.md.
+// Looks at every view. With UPDATE=1 it also takes the pictures of daemon/docs/ui.md.
 import assert from 'node:assert/strict';
-import { mkdirSync, readFileSync } from 'node:fs';
-import { createRequire } from 'node:module';
-import { join } from 'node:path';
 import { fileURLToPath } from 'node:url';
-import { Visit, newContext, scratch } from './support.mjs';
+import { inspect } from './inspect.mjs';
+import { Visit, newContext } from './support.mjs';
 
-const axe = readFileSync(createRequire(import.meta.url).resolve('axe-core/axe.min.js'), 'utf8');
-const RULES = ['wcag2a', 'wcag2aa', 'wcag21a', 'wcag21aa', 'wcag22aa', 'best-practice'];
-const pictures = fileURLToPath(new URL('../../docs/images', import.meta.url));
-const images = join(scratch, 'images');
 const PICTURED = ['overview', 'key'];
 
+/** The address and the heading of each view that no other journey inspects. */
 const VIEWS = {
-  overview: '',
-  services: 'services/',
-  service: 'services/checkout',
-  hosts: 'hosts/',
-  host: 'hosts/n1',
-  folder: 'keys/app/shop/',
-  key: 'keys/app/shop/database',
-  edit: 'edit/app/shop/database',
-  delete: 'delete/app/shop/',
-  changes: 'changes/app/',
-  access: 'access/',
+  overview: ['', /search is down/],
+  services: ['services/', /services is down/],
+  service: ['services/checkout', /^checkout$/],
+  hosts: ['hosts/', /hosts work/],
+  host: ['hosts/n1', /^n1$/],
+  prefix: ['keys/app/shop/', /^shop\/$/],
+  key: ['keys/app/shop/database', /^database$/],
+  edit: ['edit/app/shop/database', /^Edit/],
+  delete: ['delete/app/shop/', /^Delete/],
+  changes: ['changes/app/', /^Changes/],
+  access: ['access/', /^Everybody/],
 };
 
 async function fill(cluster) {
@@ -52,32 +47,19 @@ async function fill(cluster) {
 
 export async function looks(cluster, browser) {
   await fill(cluster);
-  mkdirSync(images, { recursive: true });
-  for (const [colorScheme, width] of [
-    ['light', 1200],
-    ['dark', 1200],
-    ['light', 360],
-  ]) {
-    // The check is a script that the policy of the page forbids.
-    const context = await newContext(browser, { viewport: { width, height: 800 }, colorScheme, bypassCSP: true });
-    for (const [name, path] of Object.entries(VIEWS)) {
-      const visit = await Visit.open(context, `${cluster.nodes[0].http}/ui/#/${path}`);
-      const what = `${name}, ${colorScheme}, ${width} pixels`;
-      const isWide = await visit.page.evaluate(() => document.documentElement.scrollWidth > innerWidth);
-      assert.ok(!isWide, `${what}: it scrolls sideways`);
-      if (colorScheme === 'light' && width === 1200) {
-        const folder = process.env.UPDATE && PICTURED.includes(name) ? pictures : images;
-        await visit.page.screenshot({ path: join(folder, `ui-${name}.png`) });
-      }
-      await visit.page.evaluate(axe);
-      const violations = await visit.page.evaluate(
-        async (runOnly) => (await globalThis.axe.run(document, { runOnly })).violations,
-        RULES,
-      );
-      const faults = violations.map(({ id, nodes }) => `${id}: ${nodes.map(({ html }) => html).join(' | ')}`);
-      assert.deepEqual(faults, [], what);
-      await visit.close();
+  const context = await newContext(browser, { bypassCSP: true });
+  const address = `${cluster.nodes[0].http}/ui/#/`;
+  const visit = await Visit.open(context, address);
+  for (const [name, [path, heading]] of Object.entries(VIEWS)) {
+    await visit.page.goto(address + path);
+    await visit.heading(heading);
+    await inspect(visit, name);
+    if (process.env.UPDATE && PICTURED.includes(name)) {
+      await visit.page.screenshot({
+        path: fileURLToPath(new URL(`../../docs/images/ui-${name}.png`, import.meta.url)),
+      });
     }
-    await context.close();
   }
+  await visit.close();
+  await context.close();
 }

@@ -35,7 +35,9 @@ export async function many(cluster, browser) {
   await visit.heading('000200');
   await visit.page.goBack();
   await visit.page.getByRole('link', { name: '000200', exact: true }).waitFor();
-  await visit.page.getByLabel('Begins with').fill('<');
+  await visit.page.getByLabel('Find by part of the name').fill('1');
+  await visit.text('of 20,001 keys. These are the first 200.');
+  await visit.page.getByLabel('Find by part of the name').fill('<');
   await visit.click(STRANGE, 'link');
   await visit.heading(STRANGE);
   await visit.text('The value is not text.');

@@ -100,22 +100,22 @@ async function failingCheck(cluster, page) {
 }
 
 /** Yields the lines of an export, 1,000 at a time. */
-function* exported(folder, count) {
+function* exported(prefix, count) {
   const value = Buffer.from('postgres://shop@db1.example.net/shop').toString('base64');
   for (let at = 0; at < count; at += 1_000) {
-    const line = (_, more) => `{"key":"${folder}${String(at + more).padStart(7, '0')}","value":"${value}","flags":0}\n`;
+    const line = (_, more) => `{"key":"${prefix}${String(at + more).padStart(7, '0')}","value":"${value}","flags":0}\n`;
     yield Array.from({ length: Math.min(1_000, count - at) }, line).join('');
   }
 }
 
-async function folder(page) {
+async function prefix(page) {
   const link = 'main a[href="#/keys/full/"]';
   const first = await repeated(async () => {
     await press(page, 'nav a[href="#/keys/"]')();
     await page.locator(link).waitFor();
     return timed(page, press(page, link), 'main a[href="#/keys/full/0000199"]');
   });
-  row(`a folder of ${counted(KEYS)} keys, the first 200 on the screen`, ms(300), median(first));
+  row(`a prefix of ${counted(KEYS)} keys, the first 200 on the screen`, ms(300), median(first));
   let at = 199;
   const next = await repeated(() => {
     at += 200;
@@ -125,21 +125,21 @@ async function folder(page) {
   row('the same: the next 200', ms(300), median(next));
 }
 
-/** Deletes a folder and puts it back, as a user does. */
+/** Deletes a prefix and restores it, as a user does. */
 async function restoration(cluster, visit) {
   await cluster.ctl(['kv', 'import', '-'], exported('gone/', DELETED_KEYS));
   const before = await cluster.ctl(['kv', 'export', 'gone/']);
   await visit.click('Keys', 'link');
   await visit.click('gone/', 'link');
-  await visit.click('Delete folder…');
+  await visit.click('Delete prefix…');
   await visit.page.getByLabel('To confirm, type gone/').fill('gone/');
   visit.mayWrite = true;
   await visit.click(`Delete ${counted(DELETED_KEYS)} keys`);
   await visit.text(`${counted(DELETED_KEYS)} keys deleted.`);
   assert.equal(await cluster.ctl(['kv', 'export', 'gone/']), '');
-  const time = await timed(visit.page, () => visit.click('Put back'), '#said', 'put back.');
+  const time = await timed(visit.page, () => visit.click('Restore'), '#said', 'restored.');
   assert.equal(await cluster.ctl(['kv', 'export', 'gone/']), before);
-  row(`a deleted folder of ${counted(DELETED_KEYS)} keys, until all are back`, ms(5_000), ms(time));
+  row(`a deleted prefix of ${counted(DELETED_KEYS)} keys, until all are restored`, ms(5_000), ms(time));
 }
 
 /** Returns the processor time of all servers in milliseconds. */
@@ -202,7 +202,7 @@ async function measure(cluster, browser) {
   await services(visit.page);
   await failingCheck(cluster, visit.page);
   await cluster.ctl(['kv', 'import', '-'], exported('full/', Number(KEYS)));
-  await folder(visit.page);
+  await prefix(visit.page);
   await restoration(cluster, visit);
   await visit.close();
   await context.close();

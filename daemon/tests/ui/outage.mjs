@@ -1,28 +1,66 @@
 import assert from 'node:assert/strict';
+import { inspect } from './inspect.mjs';
 import { Visit, newContext } from './support.mjs';
 
 export async function outage(cluster, browser) {
   await cluster.ctl(['kv', 'put', 'app/color', 'blue']);
-  const context = await newContext(browser);
-  const visit = await Visit.open(context, `${cluster.nodes[0].http}/ui/#/keys/app/color`);
-  await visit.click('Put back the old value…');
-  const putBack = visit.page.getByRole('button', { name: 'Put back', exact: true });
-  assert.ok(await putBack.isEnabled());
+  await cluster.ctl(['acl', 'enable']);
+  const token = await cluster.ctl([
+    'acl',
+    'token',
+    'create',
+    '--policy',
+    'global-management',
+    '--description',
+    'on-call',
+  ]);
+  cluster.token = token;
+  const address = `${cluster.nodes[0].http}/ui/#/`;
+  const contexts = [await newContext(browser), await newContext(browser, { bypassCSP: true })];
+  const visit = await Visit.open(contexts[0], `${address}access/`);
+  await visit.signIn(token);
+  await visit.page.goto(`${address}keys/app/color`);
+  await visit.click('Restore the old value…');
+  const restore = visit.page.getByRole('button', { name: 'Restore', exact: true });
+  assert.ok(await restore.isEnabled());
 
-  // The browser reports each answer that is an error.
+  // The browser reports each response that is an error.
   visit.mayFail = true;
   await cluster.env('stop', 'n2', 'n3');
   const line = visit.page.locator('#outage');
   await line.getByText(/^You see what .* knew at \d\d:\d\d\.$/).waitFor();
   await visit.page.getByRole('region', { name: 'Value', exact: true }).getByText('blue').waitFor();
-  assert.ok(await putBack.isDisabled());
+  assert.ok(await restore.isDisabled());
+  await visit.click('Services', 'link');
+  await visit.heading(/^The health of services is unknown since/);
+  await visit.page.getByRole('cell', { name: 'Unknown' }).first().waitFor();
   await visit.click('Overview', 'link');
   await visit.heading(/no leader/);
+  await visit.text('runbooks/no-leader.md');
+
+  // This visitor arrives during the outage, without a token.
+  const late = await Visit.open(contexts[1], address);
+  late.mayFail = true;
+  await late.heading('This node reaches no leader, so writes fail');
+  await late.text('runbooks/no-leader.md');
+  await inspect(late, 'outage');
+  await late.click('Access', 'link');
+  await late.page.getByLabel('Token').fill('00000000-0000-4000-8000-000000000000');
+  await late.click('Sign in');
+  await late.text('The cluster does not know this token');
+  await late.signIn(token);
+  await late.page.goto(`${address}keys/app/color`);
+  await late.page.getByRole('region', { name: 'Value', exact: true }).getByText('blue').waitFor();
+  await late.click('Access', 'link');
+  await late.click('All tokens and policies', 'link');
+  await late.heading('Tokens and policies need a leader');
 
   await cluster.env('start');
   await line.getByText('You see what').waitFor({ state: 'detached' });
   visit.mayFail = false;
   await visit.heading(/^(?!.*no leader)/);
-  await visit.close();
-  await context.close();
+  await late.heading(/^\d+ tokens/);
+  await late.page.getByRole('banner').getByText('on-call').waitFor();
+  await Promise.all([visit.close(), late.close()]);
+  await Promise.all(contexts.map((context) => context.close()));
 }

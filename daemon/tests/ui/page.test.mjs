@@ -1,15 +1,20 @@
 // The journeys through the page, one after the other on the same cluster. Each has its own file.
 import { after, before, test } from 'node:test';
+import { backups } from './backups.mjs';
 import { conflict } from './conflict.mjs';
 import { deletion } from './deletion.mjs';
 import { edit } from './edit.mjs';
 import { failing_check } from './failing_check.mjs';
+import { instances } from './instances.mjs';
 import { looks } from './looks.mjs';
 import { many } from './many.mjs';
 import { outage } from './outage.mjs';
 import { proxy } from './proxy.mjs';
+import { search } from './search.mjs';
+import { sessions } from './sessions.mjs';
 import { sign_in } from './sign_in.mjs';
 import { Cluster, launch } from './support.mjs';
+import { tokens } from './tokens.mjs';
 
 const cluster = new Cluster();
 let browser;
@@ -24,15 +29,20 @@ after(async () => {
 });
 
 const journeys = {
-  'a failing check appears without a reload, and disappears when it passes': failing_check,
-  'a key is found, edited and put back': edit,
+  'a failing check appears with its next step, and disappears when it passes': failing_check,
+  'a key is found, edited and restored': edit,
   'the second of two users who edit one key sees both values': conflict,
-  'a deleted folder is put back with the same values and flags': deletion,
+  'a deleted prefix is restored with the same values and flags': deletion,
   'every view is accessible, light and dark, and fits on a phone': looks,
+  'a service on two failed hosts is "1 of 3", and an instance shows its tags, metadata and checks': instances,
+  'a session is shown with its locks, and ends after a confirmation': sessions,
+  'a key is found by a part of its name': search,
+  'the last backup is shown with its test': backups,
   'many services, many keys and strange names are shown': many,
   'the page works behind a proxy with a path, and over HTTPS': proxy,
   'a token signs in all tabs, and buttons that would not work are missing': sign_in,
-  'without a majority the page shows old data with its time, and continues by itself': outage,
+  'tokens and policies are listed, and no secret reaches the browser': tokens,
+  'without a majority the page shows old data with its time, accepts a token, and continues by itself': outage,
 };
 for (const [name, journey] of Object.entries(journeys)) {
   test(name, { timeout: 180_000 }, () => journey(cluster, browser));

@@ -29,7 +29,7 @@ async function write(cluster, context, address, key) {
   assert.ok(visit.page.url().endsWith('/ui/'));
   await visit.click('Keys', 'link');
   await visit.click('New key');
-  await visit.page.getByLabel('Name, with its folders').fill(key);
+  await visit.page.getByLabel('Name, with its prefix').fill(key);
   await visit.page.getByLabel('Value').fill('1');
   visit.mayWrite = true;
   await visit.click('Save');

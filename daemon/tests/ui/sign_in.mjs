@@ -11,6 +11,7 @@ export async function sign_in(cluster, browser) {
   await cluster.ctl(['acl', 'enable', '--watch']);
   await first.click('Access', 'link');
   await first.page.getByLabel('Token').waitFor();
+  await first.text('Access control only watches');
   await cluster.ctl(['acl', 'enable']);
   await first.click('Keys', 'link');
   await first.heading('You may not see any key here');
@@ -32,10 +33,12 @@ export async function sign_in(cluster, browser) {
   await second.heading('You are signed in as team-shop');
   await second.page.goto(`${address}#/keys/app/color`);
   await second.page.getByRole('region', { name: 'Value' }).getByText('blue').waitFor();
-  for (const name of ['Edit', 'Delete…', 'Put back the old value…']) {
+  for (const name of ['Edit', 'Delete…', 'Restore the old value…']) {
     assert.equal(await second.page.getByRole('button', { name }).count(), 0, name);
   }
   await second.click('Access', 'link');
+  await second.heading('You are signed in as team-shop');
+  assert.equal(await second.page.getByRole('link', { name: 'All tokens and policies' }).count(), 0);
   await first.click('Sign out');
   await first.heading('Sign in');
   await second.heading('Sign in');
@@ -58,7 +61,7 @@ export async function sign_in(cluster, browser) {
   assert.deepEqual([...new Set(tokens)], [undefined]);
   await other.close();
 
-  const id = await first.page.locator('dd.mono').textContent();
+  const id = await first.page.locator('dd .mono').textContent();
   await first.page.goto(`${address}#/keys/app/color`);
   await first.heading('color');
   first.mayFail = second.mayFail = true;

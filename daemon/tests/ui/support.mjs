@@ -13,7 +13,7 @@ import { chromium } from 'playwright-core';
 const run = promisify(execFile);
 const root = fileURLToPath(new URL('../../..', import.meta.url));
 const PORT_BASE = 26700;
-/** A check of rights is a POST that changes nothing. */
+/** A check of permissions is a POST that changes nothing. */
 const AUTHORIZE = '/v1/internal/acl/authorize';
 
 /** Removed at the end. The browser keeps its files here, too. */
@@ -24,6 +24,8 @@ process.env.TMPDIR = scratch;
 
 export class Cluster {
   dir = join(scratch, 'cluster');
+  /** With access control on, scripts/env needs a token to see that the cluster has started. */
+  token = undefined;
 
   /** Takes the directory with konsuld and konsulctl. */
   constructor(bin = join(root, 'target/debug')) {
@@ -32,7 +34,8 @@ export class Cluster {
 
   async env(...words) {
     const own = ['--dir', this.dir, '--bin', this.bin, '--port-base', String(PORT_BASE)];
-    return (await run(join(root, 'scripts/env'), [...own, ...words])).stdout;
+    const env = { ...process.env, KONSUL_HTTP_TOKEN: this.token };
+    return (await run(join(root, 'scripts/env'), [...own, ...words], { env })).stdout;
   }
 
   async start() {
@@ -148,6 +151,13 @@ export class Visit {
       .getByRole(role, { name, exact: typeof name === 'string' })
       .first()
       .click();
+  }
+
+  /** Signs in on the view "Access". */
+  async signIn(token) {
+    await this.page.getByLabel('Token').fill(token);
+    await this.click('Sign in');
+    await this.heading(/^You are signed in/);
   }
 
   async close() {

@@ -1,5 +1,5 @@
-//! `/ui/`: the web page. Its files are parts of this program and contain no data. The page reads and writes through the API, with the rights
-//! of its visitor's token.
+//! `/ui/`: the web page. Its files are parts of this program and contain no data. The page reads and writes through the API, with the
+//! permissions of its visitor's token.
 //!
 //! The page itself is requested each time. It names its files below a hash of all of them, so browsers keep them for a year, and a new
 //! version of the program never mixes with the files of an old one.
@@ -57,8 +57,9 @@ macro_rules! files {
 
 /// All other files, by name.
 const FILES: &[(&str, &str)] = files![
-    "access.js" "api.js" "app.js" "changes.js" "delete.js" "diff.js" "dom.js" "edit.js" "folder.js" "host.js" "hosts.js"
-    "icon.svg" "key.js" "live.js" "overview.js" "service.js" "services.js" "sign_in.js" "style.css" "time.js" "value.js"
+    "access.js" "api.js" "app.js" "backups.js" "changes.js" "delete.js" "diff.js" "dom.js" "edit.js" "host.js" "hosts.js"
+    "icon.svg" "instance.js" "key.js" "live.js" "overview.js" "prefix.js" "service.js" "services.js" "sessions.js"
+    "sign_in.js" "style.css" "time.js" "tokens.js" "value.js"
 ];
 
 static PAGE: LazyLock<Page> = LazyLock::new(Page::new);
@@ -171,8 +172,8 @@ mod tests {
     use std::path::Path;
 
     /// Limits of all files together, so that the page stays quick to load and to read.
-    const BYTES_MAX: usize = 100_000;
-    const PACKED_BYTES_MAX: usize = 34_000;
+    const BYTES_MAX: usize = 104_000;
+    const PACKED_BYTES_MAX: usize = 41_000;
 
     #[test]
     fn every_file_of_the_page_is_served_and_together_they_are_small() {

@@ -1,0 +1,28 @@
+import assert from 'node:assert/strict';
+import { join } from 'node:path';
+import { inspect } from './inspect.mjs';
+import { Visit, newContext, scratch } from './support.mjs';
+
+export async function backups(cluster, browser) {
+  const context = await newContext(browser, { bypassCSP: true });
+  const visit = await Visit.open(context, `${cluster.nodes[0].http}/ui/`);
+  await visit.click('no backup', 'link');
+  await visit.heading('There is no backup yet');
+  // The view asks again only after some seconds, but at once if it is opened again.
+  const after = async (words, heading) => {
+    await cluster.ctl(['snapshot', ...words, '--report']);
+    await visit.click('Sessions', 'link');
+    await visit.heading(/sessions/);
+    await visit.click('Backups', 'link');
+    await visit.heading(heading);
+  };
+  const archive = join(scratch, 'backup.kbs');
+  await after(['save', archive], 'No backup has been tested yet');
+  await after(['verify', archive], 'The last backup passed its test');
+  const { verified } = JSON.parse(await cluster.ask('GET', 'cluster/backup'));
+  assert.equal(await visit.page.locator('dd time').last().getAttribute('datetime'), verified.time);
+  await inspect(visit, 'backups');
+  await after(['save', join(scratch, 'later.kbs')], 'An earlier backup passed its test');
+  await visit.close();
+  await context.close();
+}

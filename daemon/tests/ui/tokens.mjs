@@ -1,0 +1,46 @@
+import assert from 'node:assert/strict';
+import { inspect } from './inspect.mjs';
+import { Visit, newContext } from './support.mjs';
+
+const RULES = 'key_prefix "billing/" { policy = "write" }';
+
+export async function tokens(cluster, browser) {
+  const create = (description, ...words) =>
+    cluster.ctl(['acl', 'token', 'create', '--description', description, ...words]);
+  await cluster.ctl(['acl', 'enable']);
+  await cluster.ctl(['acl', 'policy', 'write', 'billing', '-'], RULES);
+  await cluster.ctl(
+    ['acl', 'role', 'write', '-'],
+    JSON.stringify({ Name: 'accounting', Policies: [{ Name: 'billing' }] }),
+  );
+  const secrets = [await create('invoices', '--policy', 'billing'), await create('ledger', '--role', 'accounting')];
+  const own = await create('operator', '--policy', 'global-management');
+
+  const context = await newContext(browser, { bypassCSP: true });
+  const visit = await Visit.open(context, `${cluster.nodes[0].http}/ui/#/access/`);
+  const bodies = [];
+  visit.page.on(
+    'response',
+    (response) => response.url().includes('/v1/acl/') && bodies.push(response.text().catch(() => '')),
+  );
+  await visit.signIn(own);
+  await visit.click('All tokens and policies', 'link');
+  const rows = visit.page.getByRole('table', { name: 'Tokens' }).locator('tbody tr');
+  await rows.filter({ hasText: /^ledger.*role accounting$/ }).waitFor();
+  await inspect(visit, 'tokens');
+  assert.ok(!(await visit.page.content()).includes(own));
+  await visit.page.getByLabel('Find a token').fill('INVOICES');
+  assert.equal(await rows.count(), 1);
+
+  await rows.getByRole('link', { name: 'billing' }).click();
+  await visit.heading('Policy billing');
+  assert.equal(await visit.page.getByRole('region', { name: 'Rules' }).textContent(), RULES);
+  const holders = (await rows.allTextContents()).map((text) => /^(invoices|ledger)/.exec(text)?.[0]);
+  assert.deepEqual(holders.sort(), ['invoices', 'ledger']);
+  await inspect(visit, 'policy');
+  const received = (await Promise.all(bodies)).join();
+  assert.ok(received.includes('invoices') && !secrets.some((secret) => received.includes(secret)));
+  await visit.close();
+  await context.close();
+  await cluster.ctl(['acl', 'disable']);
+}

@@ -1,0 +1,65 @@
+/** One instance of a service: its address, tags and metadata, and all checks that decide whether clients get it. */
+
+import { keyPath } from './api.js';
+import { address, facts, h, link, state, title } from './dom.js';
+import { checkTable } from './hosts.js';
+import { live } from './live.js';
+
+/** @param {Instance} instance */
+export const isLeftOut = ({ Checks }) => Checks.some((check) => check.Status === 'critical');
+
+/** @param {Instance} instance */
+export function usage(instance) {
+  if (isLeftOut(instance)) return state('bad', 'Left out');
+  return state(instance.Checks.some((check) => check.Status !== 'passing') ? 'warn' : 'good', 'In use');
+}
+
+/** @param {Instance} instance */
+export function endpoint({ Node, Service }) {
+  const host = Service.Address || Node.Address;
+  return Service.Port ? `${host.includes(':') ? `[${host}]` : host}:${Service.Port}` : host;
+}
+
+/** @param {Instance} instance */
+export const instanceAddress = ({ Node, Service }) =>
+  `${address('instance', Service.Service)}?${new URLSearchParams({ host: Node.Node, id: Service.ID })}`;
+
+/** @param {Metadata} metadata */
+function pairs(metadata) {
+  const lines = Object.entries(metadata ?? {}).map(([name, value]) => h('div.mono', {}, `${name} = ${value}`));
+  return lines.length ? lines : 'none';
+}
+
+/**
+ * @param {View} view
+ * @param {string} service
+ */
+export function instance(view, service) {
+  const host = view.query.get('host');
+  const id = view.query.get('id');
+  live(
+    view,
+    () => keyPath('health/service', service),
+    (/** @type {Instance[]} */ all) => {
+      const path = h('p.path', {}, link('services', '', 'Services'), ' / ', link('services', service));
+      const found = all.find(({ Node, Service }) => Node.Node === host && Service.ID === id);
+      if (!found)
+        return view.show(path, title('This instance is not registered'), h('p', {}, 'Or you may not see it.'));
+      const { Node, Service, Checks } = found;
+      view.show(
+        path,
+        title(`${id} on ${host}`),
+        facts(
+          ['State', usage(found)],
+          ['Address', endpoint(found)],
+          ['Tags', Service.Tags?.join(', ') || 'none'],
+          ['Metadata', pairs(Service.Meta)],
+          ['Host', link('hosts', Node.Node)],
+          ['Host metadata', pairs(Node.Meta)],
+        ),
+        h('h2', {}, 'Checks'),
+        Checks.length ? checkTable(Checks) : h('p', {}, 'It has no check, so clients get it even if it is down.'),
+      );
+    },
+  );
+}

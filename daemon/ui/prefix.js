@@ -1,0 +1,115 @@
+/** One level of the tree of keys, and the search for keys below it. */
+
+import { keyPath, read } from './api.js';
+import { address, button, crumbs, h, link, plural, searchField, table, title, unseen } from './dom.js';
+import { live } from './live.js';
+import { may } from './sign_in.js';
+import { when } from './time.js';
+import { by, size } from './value.js';
+
+const PAGE_ROWS = 200;
+
+/**
+ * @param {View} view
+ * @param {string} prefix
+ */
+export function keysOf(view, prefix) {
+  const after = view.query.get('after') ?? '';
+  const search = searchField(view, 'Find by part of the name', draw);
+  /** @type {Level} */
+  let level = { entries: [], next: null };
+  let mayWrite = false;
+  /** @type {{ keys?: string[] } | null} All names below the prefix. The API cannot search, so each search reads them once. */
+  let all = null;
+
+  function found() {
+    if (!all) {
+      /** @type {{ keys?: string[] }} */
+      const asked = (all = {});
+      const keep = (/** @type {Answer<string[] | null>} */ { data }) => {
+        asked.keys = data ?? [];
+        draw();
+      };
+      read(keyPath('kv', prefix, 'keys'), view.signal).then(keep, view.fail);
+    }
+    if (!all.keys) return h('p.quiet', { role: 'status' }, 'Searching…');
+    const fits = search.matcher();
+    const keys = all.keys.filter((key) => fits(key.slice(prefix.length)));
+    const rows = keys.slice(0, PAGE_ROWS).map((key) => ({ key, cells: [link('keys', key, key.slice(prefix.length))] }));
+    const cut = keys.length > PAGE_ROWS && `. These are the first ${PAGE_ROWS}.`;
+    return [
+      h('p.quiet', { role: 'status' }, `${keys.length.toLocaleString('en')} of ${plural(all.keys.length, 'key')}`, cut),
+      rows.length > 0 && table('Found keys', [['Name']], rows),
+    ];
+  }
+
+  function listed() {
+    const { entries, next } = level;
+    // Consul's page marks a prefix by a key with its name.
+    const rows = entries.filter((entry) => entry.is_folder || entry.key !== prefix).map((entry) => row(entry, prefix));
+    return [
+      rows.length > 0 && table(`Keys in ${prefix || 'the top level'}`, COLUMNS, rows),
+      h(
+        'div.actions',
+        {},
+        after && button('From the beginning', () => (location.hash = view.at({ after: '' }))),
+        next && button(`Next ${PAGE_ROWS}`, () => (location.hash = view.at({ after: next }))),
+      ),
+    ];
+  }
+
+  function draw() {
+    if (!search.typed()) all = null;
+    const go = (/** @type {string} */ to) => () => (location.hash = address(to, prefix));
+    const isEmpty = level.entries.length === 0 && !after;
+    const last = prefix.split('/').at(-2);
+    view.show(
+      prefix && crumbs(prefix),
+      title(isEmpty ? (prefix ? `No keys in ${prefix}` : 'There are no keys yet') : prefix ? `${last}/` : 'Keys'),
+      h(
+        'div.actions',
+        {},
+        mayWrite && button('New key', go('edit'), 'main'),
+        button('Changes and deleted keys', go('changes')),
+        mayWrite && prefix && !isEmpty && button('Delete prefix…', go('delete'), 'bad'),
+      ),
+      !isEmpty && [search.field, search.typed() ? found() : listed()],
+    );
+  }
+
+  const path = keyPath('cluster/keys', prefix, `limit=${PAGE_ROWS}${after && `&after=${encodeURIComponent(after)}`}`);
+  live(
+    view,
+    () => path,
+    async (/** @type {Level} */ data, filtered) => {
+      if (filtered && data.entries.length === 0)
+        return view.show(prefix && crumbs(prefix), unseen('key here', 'key:read'));
+      mayWrite = await may('key', 'write', prefix);
+      // A search shows none of these data, and filtering many names again would take time.
+      const isSame = all && search.typed();
+      level = data;
+      if (!isSame) draw();
+    },
+  );
+}
+
+/** @type {[string, string?][]} */
+const COLUMNS = [['Name'], ['Value', 'wide'], ['Changed', 'narrow'], ['By', 'narrow.wide']];
+
+/**
+ * @param {Entry} entry
+ * @param {string} prefix
+ */
+function row({ key, is_folder, preview, size: bytes, lock, time, writer }, prefix) {
+  const value = preview === null ? h('span.quiet', {}, `${size(bytes)}, not text`) : h('span.mono', {}, preview);
+  const locked = lock && h('span.said', {}, `Locked by session ${lock.slice(0, 8)}`);
+  return {
+    key,
+    cells: [
+      link('keys', key, key.slice(prefix.length) || key),
+      is_folder ? h('span.quiet', {}, 'Prefix') : [value, locked],
+      time ? when(time) : '',
+      writer ? by(writer) : '',
+    ],
+  };
+}

@@ -1,0 +1,136 @@
+/** Sessions with their locks. Ending one frees a lock whose holder hangs. */
+
+import { ask } from './api.js';
+import { button, h, link, plural, say, steady, table, title, writes } from './dom.js';
+import { live } from './live.js';
+import { allowed } from './sign_in.js';
+import { duration } from './time.js';
+
+/** The API lists at most this many locks of a session. */
+const LOCKS_MAX = 100;
+/** The list names this many; the view of one session and the confirmation name all. */
+const NAMED_MAX = 5;
+
+/** @param {SessionRow} session */
+const nameOf = ({ name, id }) => name || id;
+
+/** @param {SessionRow} session */
+const lockCount = ({ locks }) => `${locks.length >= LOCKS_MAX ? 'at least ' : ''}${plural(locks.length, 'lock')}`;
+
+/** @param {SessionRow} session */
+function lifetime({ ttl, expires_in_ms, checks }) {
+  const left = expires_in_ms ? `, expires in ${duration(expires_in_ms)} unless renewed` : '';
+  return `${ttl ? `TTL ${ttl}${left}` : 'No TTL'}. ${checks.length ? `Checks: ${checks.join(', ')}` : 'No check'}.`;
+}
+
+/** @param {SessionRow} session */
+function effect(session) {
+  const { locks, behavior, lock_delay_ms } = session;
+  if (locks.length === 0) return 'It holds no lock.';
+  const what = behavior === 'delete' ? 'deletes the locked keys' : 'keeps the values';
+  const when = lock_delay_ms ? `after ${duration(lock_delay_ms)}` : 'at once';
+  return `This releases ${lockCount(session)} and ${what}. Another client can acquire a lock ${when}, even if this application still runs.`;
+}
+
+/**
+ * @param {View} view
+ * @param {string} only the id of a session; empty: all
+ */
+export function sessions(view, only) {
+  const after = view.query.get('after') ?? '';
+  const order = steady((/** @type {SessionRow} */ session) => session.id);
+  /** @type {SessionRow[]} */
+  let rows = [];
+  /** @type {string[]} The hosts whose sessions the visitor may end. */
+  let writable = [];
+  /** The last id of this page, if there is another page. */
+  let next = '';
+  /** The session whose end has to be confirmed. */
+  let asked = '';
+  /** Why the last attempt to end it failed. */
+  let failure = '';
+
+  const askFor = (/** @type {string} */ id) => () => {
+    asked = id;
+    failure = '';
+    draw();
+  };
+
+  /** @param {SessionRow} session */
+  async function end(session) {
+    try {
+      await ask(`session/destroy/${session.id}`, { method: 'PUT' });
+      say(`The session “${nameOf(session)}” has ended.`);
+    } catch (error) {
+      failure = `The session may not have ended: ${/** @type {Error} */ (error).message}`;
+      draw();
+    }
+    again();
+  }
+
+  /** @param {SessionRow} session */
+  function question(session) {
+    return h(
+      'div.box.bad',
+      { tabindex: -1 },
+      h('p', {}, h('strong', {}, `End “${nameOf(session)}”? `), effect(session)),
+      h('p', { role: 'alert' }, failure),
+      h(
+        'div.actions',
+        {},
+        writes('End the session', () => end(session), 'bad'),
+        button('Cancel', askFor('')),
+      ),
+    );
+  }
+
+  /** @param {SessionRow} session */
+  function row(session) {
+    const { id, node, locks } = session;
+    const isAsked = asked === id;
+    const named = only || isAsked ? locks : locks.slice(0, NAMED_MAX);
+    const isCut = named.length < locks.length || locks.length >= LOCKS_MAX;
+    return {
+      key: id,
+      cells: [
+        [link('sessions', id, nameOf(session)), ' on ', link('hosts', node), h('span.said', {}, lifetime(session))],
+        [
+          named.map(({ key }) => h('div.mono', {}, link('keys', key))),
+          (isCut || locks.length === 0) && h('span.said', {}, `It holds ${isCut ? lockCount(session) : 'no lock'}.`),
+          isAsked ? question(session) : writable.includes(node) && h('div.actions', {}, writes('End…', askFor(id))),
+        ],
+      ],
+    };
+  }
+
+  function draw() {
+    const holders = rows.filter(({ locks }) => locks.length).length;
+    const count = `${plural(rows.length, 'session')}${next || after ? ' on this page' : ''}, ${holders} with locks`;
+    const one = rows.length ? `Session ${only}` : 'This session has ended';
+    view.show(
+      only && h('p.path', {}, link('sessions', '', 'Sessions')),
+      title(only ? one : rows.length || after ? count : 'There are no sessions'),
+      rows.length > 0 && table('Sessions', [['Session'], ['Locks', 'full']], rows.map(row)),
+      !only && rows.length === 0 && h('p', {}, 'An application creates a session to hold locks on keys.'),
+      h(
+        'div.actions',
+        {},
+        after && button('From the beginning', () => (location.hash = view.at({ after: '' }))),
+        next && button('Next page', () => (location.hash = view.at({ after: next }))),
+      ),
+    );
+  }
+
+  const again = live(
+    view,
+    () => `cluster/sessions${only || after ? `?${new URLSearchParams(only ? { id: only } : { after })}` : ''}`,
+    async (/** @type {{ sessions: SessionRow[], more: boolean }} */ { sessions, more }) => {
+      const hosts = [...new Set(sessions.map(({ node }) => node))];
+      const answers = await allowed(hosts.map((Segment) => ({ Resource: 'session', Access: 'write', Segment })));
+      writable = hosts.filter((_, at) => answers[at]);
+      next = more ? sessions[sessions.length - 1].id : '';
+      rows = order(sessions.sort((a, b) => +!a.locks.length - +!b.locks.length || nameOf(a).localeCompare(nameOf(b))));
+      draw();
+    },
+  );
+}
