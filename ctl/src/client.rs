@@ -254,6 +254,11 @@ impl Client {
         Err(ClientError::Consul { server: self.servers[at].clone(), source_of: self.source, is_refused: true })
     }
 
+    /// Returns whether the server that was reached last is a Consul agent.
+    pub(crate) async fn reaches_consul(&self) -> bool {
+        self.is_consul(self.reached.load(Ordering::Relaxed) % self.servers.len()).await
+    }
+
     /// Returns whether this server is a Consul agent. It is checked once per run, because both answer reads and writes of keys alike.
     async fn is_consul(&self, at: usize) -> bool {
         if let Some(known) = lock(&self.consuls).get(&at) {
@@ -475,7 +480,7 @@ impl Answer<'_> {
     }
 
     /// Returns whether the answer omits entries that the client's token may not read.
-    fn is_shortened(&self) -> bool {
+    pub(crate) fn is_shortened(&self) -> bool {
         self.header(headers::SHORTENED) == Some("true")
     }
 

@@ -18,6 +18,7 @@ mod feed;
 mod file;
 mod hint;
 mod interrupt;
+mod json;
 mod output;
 mod path;
 mod prompt;

@@ -17,6 +17,7 @@ pub(crate) mod kv;
 pub(crate) mod leaderless;
 pub(crate) mod lock;
 pub(crate) mod membership;
+pub(crate) mod migration;
 pub(crate) mod node;
 pub(crate) mod notify;
 pub(crate) mod operator;

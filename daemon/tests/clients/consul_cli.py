@@ -98,12 +98,12 @@ class ConsulLogin(WithConsul):
 class WithServer(WithConsul):
     """Beside a real Consul with access control."""
 
-    def server(self):
-        """Starts it. Returns its first token, and how to ask it."""
+    def server(self, **settings):
+        """Starts it, with further settings. Returns its first token, and how to ask it."""
         there, ports = f"127.0.0.1:{own_port()}", {name: -1 for name in ("https", "grpc", "dns")}
         ports |= {name: own_port() for name in ("server", "serf_lan", "serf_wan")} | {"http": int(there.split(":")[1])}
         config = self.scratch / "consul.json"
-        config.write_text(json.dumps({"ports": ports, "acl": {"enabled": True, "default_policy": "deny"}}))
+        config.write_text(json.dumps({"ports": ports, "acl": {"enabled": True, "default_policy": "deny"}} | settings))
         with (self.scratch / "consul.log").open("w") as log:
             process = subprocess.Popen([CONSUL.program("consul"), "agent", "-dev", f"-config-file={config}"],
                                        stdin=subprocess.DEVNULL, stdout=log, stderr=log)

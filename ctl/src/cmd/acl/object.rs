@@ -5,6 +5,7 @@ use crate::{
     context::Context,
     exit::{Exit, usage},
     file,
+    json::text,
     output::{self, Cell},
     path::Path,
 };
@@ -160,10 +161,6 @@ pub(super) async fn rules(rules: Rules, context: &Context) -> anyhow::Result<Exi
         Rules::Show(args) => RULE.show(&args, context).await,
         Rules::Delete(args) => RULE.delete(&args, context).await,
     }
-}
-
-pub(super) fn text<'v>(object: &'v Value, member: &str) -> &'v str {
-    object[member].as_str().unwrap_or_default()
 }
 
 impl Kind {

@@ -1,11 +1,12 @@
 //! `konsulctl acl policy`: named sets of rules.
 
-use super::object::{Named, POLICY, text};
+use super::object::{Named, POLICY};
 use crate::{
     client::{ApiRequest, Client},
     context::Context,
     exit::Exit,
     file,
+    json::text,
 };
 use serde_json::{Value, json};
 

@@ -7,6 +7,7 @@ use super::{
     key::{Key, note_if_unusual},
 };
 use crate::{
+    cmd::migration::may_hide_entries,
     context::Context,
     exit::Exit,
     file::{Destination, Stream, WholeFile},
@@ -25,7 +26,8 @@ const FLUSH_BYTES: usize = 64 * 1024;
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Writes one line per entry: {\"key\":…,\"value\":base64,\"flags\":…}. A key that is not UTF-8 text is \
-                  in \"key_base64\" instead.\n\n\
+                  in \"key_base64\" instead. Fails if the token may not read all entries. An export from Consul \
+                  with access control needs a management token, or --partial.\n\n\
                   Examples:\n  konsulctl kv export > all.ndjson\n  konsulctl kv export app/ --output app.ndjson\n  \
                   konsulctl kv export app/ --format consul | consul kv import -"
 )]
@@ -97,7 +99,14 @@ pub(super) async fn run(export: &Export, context: &Context) -> anyhow::Result<Ex
     let path = export.consistency.of(Path::kv(&export.prefix)).flag("recurse", true);
     let mut objects = Objects::default();
     let mut doubtful = Vec::new();
-    if let Some(mut answer) = found(context, &path, export.partial).await? {
+    let answer = found(context, &path, export.partial).await?;
+    if !export.partial && may_hide_entries(&context.client).await? {
+        bail!(
+            "Consul omits the keys that a token may not read, and does not say so; nothing was \
+             exported. Set KONSUL_HTTP_TOKEN to a management token of Consul, or accept a part with --partial"
+        );
+    }
+    if let Some(mut answer) = answer {
         let bar = context.output.progress(answer.length());
         while let Some(chunk) = answer.chunk().await? {
             bar.inc(to_u64(chunk.len()));

@@ -1,0 +1,173 @@
+//! Reads everything about access control that an import needs from the two clusters. Changes nothing.
+
+use crate::{
+    client::{ApiRequest, Client},
+    cmd::{
+        acl::{
+            ANONYMOUS,
+            object::{Kind, METHOD, POLICY, ROLE, RULE},
+        },
+        migration::Datacenters,
+    },
+    exit::unmet,
+    json::{elements, text},
+};
+use hyper::{StatusCode, header::HeaderValue};
+use konsul_api::acl::{Authorization, ModeAnswer};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+pub(super) const TOKEN: Kind =
+    Kind { word: "token", list: "/v1/acl/tokens", one: "/v1/acl/token", key: "AccessorID", columns: &[] };
+/// The members by which a token has permissions.
+const GRANTS: [&str; 4] = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities"];
+
+/// The settings of a cluster that decide what a rule means.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Settings {
+    pub(super) datacenter: String,
+    pub(super) is_consul: bool,
+    /// Whether a request is allowed if no rule matches it.
+    pub(super) allows_by_default: bool,
+    /// Whether a list of keys needs the level `list`.
+    pub(super) key_list: bool,
+}
+
+/// The access control of the source.
+#[derive(Debug, Default)]
+pub(super) struct Inventory {
+    pub(super) settings: Settings,
+    pub(super) policies: Vec<Value>,
+    pub(super) roles: Vec<Value>,
+    pub(super) tokens: Vec<Value>,
+    pub(super) methods: Vec<Value>,
+    pub(super) rules: Vec<Value>,
+    /// By accessor: the rules of a legacy token as the source translates them into a policy, or its reason not to.
+    pub(super) legacy: BTreeMap<String, Result<String, String>>,
+    /// The accessor of the token that the source's agent uses for requests without one.
+    pub(super) default_token: Option<String>,
+}
+
+/// What the receiving cluster already has.
+#[derive(Debug, Default)]
+pub(super) struct Destination {
+    pub(super) settings: Settings,
+    /// Without their secrets.
+    pub(super) tokens: Vec<Value>,
+    pub(super) rules: Vec<Value>,
+}
+
+impl Settings {
+    async fn read(cluster: &Client) -> anyhow::Result<Self> {
+        let datacenter = Datacenters::read(cluster).await?.own;
+        let mode = cluster.ask_or(&ApiRequest::get("/v1/acl/mode"), StatusCode::NOT_FOUND).await?;
+        if mode.status != StatusCode::NOT_FOUND {
+            let ModeAnswer { key_list, .. } = mode.json().await?;
+            return Ok(Self { datacenter, is_consul: false, allows_by_default: false, key_list });
+        }
+        let agent: Value = cluster.get("/v1/agent/self").await?;
+        let config = &agent["DebugConfig"];
+        // Newer versions have it in a group.
+        let holders = [config, &config["ACLResolverSettings"]];
+        let allows_by_default = holders.iter().any(|holder| text(holder, "ACLDefaultPolicy") == "allow");
+        Ok(Self { datacenter, is_consul: true, allows_by_default, key_list: config["ACLEnableKeyListPolicy"] == true })
+    }
+}
+
+impl Destination {
+    pub(super) async fn read(cluster: &Client) -> anyhow::Result<Self> {
+        let tokens = TOKEN.all(cluster).await?;
+        Ok(Self { settings: Settings::read(cluster).await?, tokens, rules: RULE.all(cluster).await? })
+    }
+
+    pub(super) fn token(&self, accessor: &str) -> Option<&Value> {
+        self.tokens.iter().find(|token| text(token, "AccessorID") == accessor)
+    }
+}
+
+impl Inventory {
+    pub(super) async fn read(source: &Client) -> anyhow::Result<Self> {
+        refuse_weak_token(source).await?;
+        let settings = Settings::read(source).await?;
+        let tokens = tokens(source).await?;
+        Ok(Self {
+            policies: each(&POLICY, source).await?,
+            roles: each(&ROLE, source).await?,
+            methods: each(&METHOD, source).await?,
+            rules: RULE.all(source).await?,
+            legacy: translations(&tokens, source).await?,
+            default_token: if settings.is_consul { default_token(source).await? } else { None },
+            tokens,
+            settings,
+        })
+    }
+}
+
+/// Fails unless the token may read the secrets of the others.
+async fn refuse_weak_token(source: &Client) -> anyhow::Result<()> {
+    let question = json!([{ "Resource": "acl", "Access": "write" }]);
+    let request = ApiRequest::post("/v1/internal/acl/authorize").json(&question)?;
+    // Old versions of Consul lack this route. Each token whose secret they hide is then named.
+    let answers: Vec<Authorization> = source.ask_or(&request, StatusCode::NOT_FOUND).await?.list().await?;
+    if answers.iter().any(|answer| !answer.allow) {
+        return Err(unmet(
+            "the token in --token-file may not read all tokens with their secrets; nothing was changed. Use a \
+             management token of the other cluster",
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the complete objects of a kind, because a list omits their long members.
+async fn each(kind: &Kind, source: &Client) -> anyhow::Result<Vec<Value>> {
+    let mut complete = Vec::new();
+    for listed in kind.all(source).await? {
+        complete.push(source.get(kind.path(&listed)).await?);
+    }
+    Ok(complete)
+}
+
+async fn tokens(source: &Client) -> anyhow::Result<Vec<Value>> {
+    // Konsul cannot reveal the secret of its first token, except to a client that sends it.
+    let own: Value = source.get("/v1/acl/token/self").await?;
+    let mut complete = Vec::new();
+    for listed in TOKEN.all(source).await? {
+        complete.push(if listed["AccessorID"] == own["AccessorID"] {
+            own.clone()
+        } else if text(&listed, "AuthMethod").is_empty() {
+            source.get(TOKEN.path(&listed)).await?
+        } else {
+            // It is not imported, and its client may have logged out meanwhile.
+            listed
+        });
+    }
+    Ok(complete)
+}
+
+async fn translations(tokens: &[Value], source: &Client) -> anyhow::Result<BTreeMap<String, Result<String, String>>> {
+    // Consul ignores the rules of a token that has other permissions.
+    let is_legacy = |token: &&Value| {
+        !text(token, "Rules").is_empty() && GRANTS.iter().all(|member| elements(token, member).is_empty())
+    };
+    let mut translations = BTreeMap::new();
+    for token in tokens.iter().filter(is_legacy) {
+        let request = ApiRequest::post("/v1/acl/rules/translate").bytes(text(token, "Rules").to_owned());
+        let translation = match source.ask(&request).await {
+            Ok(answer) => Ok(String::from_utf8(answer.bytes().await?)?),
+            Err(error) if error.is_silence() => return Err(error.into()),
+            Err(error) => Err(error.to_string()),
+        };
+        translations.insert(text(token, "AccessorID").to_owned(), translation);
+    }
+    Ok(translations)
+}
+
+/// Asks the agent without a token, because its configuration hides which token it then uses.
+async fn default_token(source: &Client) -> anyhow::Result<Option<String>> {
+    let anonymous = source.again().by(Some(HeaderValue::from_static("")));
+    match anonymous.get::<Value>("/v1/acl/token/self").await {
+        Ok(token) => Ok(Some(text(&token, "AccessorID").to_owned()).filter(|accessor| accessor != ANONYMOUS)),
+        Err(error) if error.status() == Some(403) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}

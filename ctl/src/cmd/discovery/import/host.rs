@@ -1,0 +1,176 @@
+//! A host of a catalog with its services and checks, and the requests that copy it.
+
+use crate::{
+    client::{ApiRequest, Client},
+    json::text,
+    path::Path,
+};
+use konsul_api::catalog::IMPORTED_FROM;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The service whose instances are the servers of a cluster. Each cluster has its own.
+pub(super) const SERVERS: &str = "consul";
+/// The check by which a cluster reports whether a server or an agent is alive.
+pub(super) const LIVENESS: &str = "serfHealth";
+/// The id of its copy in Consul, which removes every host that has the original id and is not one of its members.
+const LIVENESS_IN_CONSUL: &str = "imported-liveness";
+
+/// Hosts by their names in lower case, because catalogs compare names without regard to case.
+pub(super) type Nodes = BTreeMap<String, Value>;
+
+/// A host with its services and checks, without the indexes of its cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Host {
+    /// `null` if the host was removed while it was read.
+    pub(super) node: Value,
+    pub(super) services: Vec<Value>,
+    pub(super) checks: Vec<Value>,
+}
+
+/// Returns a complete answer, or an error if entries were omitted from it.
+pub(super) async fn whole<T: DeserializeOwned>(path: Path, catalog: &Client) -> anyhow::Result<T> {
+    Ok(catalog.ask(&ApiRequest::get(path)).await?.whole()?.json().await?)
+}
+
+pub(super) async fn nodes(catalog: &Client) -> anyhow::Result<Nodes> {
+    let nodes: Vec<Value> = whole(Path::new("/v1/catalog/nodes"), catalog).await?;
+    Ok(nodes.into_iter().map(|node| (text(&node, "Node").to_ascii_lowercase(), node)).collect())
+}
+
+/// Returns whether this host or service was imported from the address `mark`.
+pub(super) fn is_copy(row: &Value, mark: &str) -> bool {
+    row["Meta"][IMPORTED_FROM] == mark
+}
+
+/// Returns the end of the notes of an imported check. Checks have no metadata.
+fn check_mark(mark: &str) -> String {
+    format!("Imported from {mark}; this cluster does not run this check.")
+}
+
+/// Removes the indexes, which may change when nothing else does.
+fn without_indexes(mut row: Value) -> Value {
+    if let Some(members) = row.as_object_mut() {
+        members.retain(|member, _| member != "CreateIndex" && member != "ModifyIndex");
+    }
+    row
+}
+
+impl Host {
+    pub(super) async fn read(name: &str, catalog: &Client) -> anyhow::Result<Self> {
+        let of_host: Value = whole(Path::below("/v1/catalog/node/", name), catalog).await?;
+        let checks: Vec<Value> = whole(Path::below("/v1/health/node/", name), catalog).await?;
+        let services = of_host["Services"].as_object().into_iter().flat_map(Map::values);
+        let mut host = Self {
+            node: without_indexes(of_host["Node"].clone()),
+            services: services.cloned().map(without_indexes).collect(),
+            checks: checks.into_iter().map(without_indexes).collect(),
+        };
+        host.retain(|service| text(service, "Service") != SERVERS);
+        Ok(host)
+    }
+
+    pub(super) fn name(&self) -> &str {
+        text(&self.node, "Node")
+    }
+
+    /// Removes all other services, with their checks.
+    pub(super) fn retain(&mut self, is_kept: impl Fn(&Value) -> bool) {
+        self.services.retain(is_kept);
+        let ids: BTreeSet<&str> = self.services.iter().map(|service| text(service, "ID")).collect();
+        self.checks.retain(|check| matches!(text(check, "ServiceID"), id if id.is_empty() || ids.contains(id)));
+    }
+
+    /// Prepares the host for Consul's catalog. The check is renamed and not removed, so that the services of a dead host stay critical.
+    pub(super) fn rename_liveness(&mut self) {
+        for check in self.checks.iter_mut().filter(|check| check["CheckID"] == LIVENESS) {
+            check["CheckID"] = LIVENESS_IN_CONSUL.into();
+        }
+    }
+
+    /// Returns one registration for the host with its own checks, then one for each service with its checks.
+    pub(super) fn registrations(&self, mark: &str) -> Vec<Value> {
+        let node = self.name();
+        let checks_of = |id: &str| -> Vec<Value> {
+            let copy = |check: &Value| {
+                let mut copy = check.clone();
+                copy["Node"] = node.into();
+                copy["Notes"] = format!("{} {}", text(check, "Notes"), check_mark(mark)).trim_start().into();
+                copy
+            };
+            self.checks.iter().filter(|check| text(check, "ServiceID") == id).map(copy).collect()
+        };
+        let marked = |row: &Value| {
+            let mut meta = row["Meta"].as_object().cloned().unwrap_or_default();
+            meta.insert(IMPORTED_FROM.to_owned(), mark.into());
+            meta
+        };
+        let address = text(&self.node, "Address");
+        let host = json!({ "Node": node, "Address": address, "TaggedAddresses": self.node["TaggedAddresses"],
+            "NodeMeta": marked(&self.node), "Checks": checks_of("") });
+        let services = self.services.iter().map(|service| {
+            let mut copy = service.clone();
+            copy["Meta"] = marked(service).into();
+            let checks = checks_of(text(service, "ID"));
+            json!({ "Node": node, "Address": address, "SkipNodeUpdate": true, "Service": copy, "Checks": checks })
+        });
+        std::iter::once(host).chain(services).collect()
+    }
+
+    /// Returns the host without the services and checks that were imported from `mark`.
+    pub(super) fn without_copies(&self, mark: &str) -> Self {
+        let mut own = self.clone();
+        own.retain(|service| !is_copy(service, mark));
+        // The cluster takes over the check of the host's liveness.
+        own.checks.retain(|check| check["CheckID"] == LIVENESS || !text(check, "Notes").ends_with(&check_mark(mark)));
+        own
+    }
+
+    /// Returns deregistrations for everything that this host has and `wanted` has not.
+    pub(super) fn surplus(&self, wanted: &Self) -> Vec<Value> {
+        let ids = |rows: &[Value], member: &str| -> BTreeSet<String> {
+            rows.iter().map(|row| text(row, member).to_owned()).collect()
+        };
+        let node = self.name();
+        let services = &ids(&self.services, "ID") - &ids(&wanted.services, "ID");
+        let checks = &ids(&self.checks, "CheckID") - &ids(&wanted.checks, "CheckID");
+        // The checks come first, because a service takes its checks with it.
+        let checks = checks.iter().map(|id| json!({ "Node": node, "CheckID": id }));
+        checks.chain(services.iter().map(|id| json!({ "Node": node, "ServiceID": id }))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn host(services: &[&str], checks: &[(&str, &str)]) -> Host {
+        Host {
+            node: json!({ "Node": "n", "Address": "10.0.0.1", "Meta": { "rack": "a" } }),
+            services: services.iter().map(|id| json!({ "ID": id, "Service": "web" })).collect(),
+            checks: checks.iter().map(|(id, of)| json!({ "CheckID": id, "ServiceID": of })).collect(),
+        }
+    }
+
+    #[test]
+    fn a_host_is_registered_with_its_origin_and_each_service_with_its_checks() {
+        let all = host(&["w1", "w2"], &[("serfHealth", ""), ("up", "w2")]).registrations("http://h:8500");
+        assert_eq!(all.len(), 3);
+        assert_eq!(all[0]["NodeMeta"], json!({ "rack": "a", "imported-from": "http://h:8500" }));
+        assert_eq!(all[0]["Checks"][0]["CheckID"], "serfHealth");
+        assert_eq!((all[1]["Checks"].as_array().unwrap().len(), &all[2]["Checks"][0]["CheckID"]), (0, &json!("up")));
+        assert_eq!(all[2]["Checks"][0]["Notes"], check_mark("http://h:8500"));
+    }
+
+    #[test]
+    fn rows_that_the_source_no_longer_has_are_removed() {
+        let here = host(&["w1", "w2"], &[("up", "w2"), ("disk", "")]);
+        let there = host(&["w1"], &[("disk", "")]);
+        assert_eq!(
+            here.surplus(&there),
+            [json!({ "Node": "n", "CheckID": "up" }), json!({ "Node": "n", "ServiceID": "w2" })]
+        );
+        assert!(there.surplus(&there).is_empty());
+    }
+}

@@ -1,0 +1,320 @@
+//! `konsulctl services import`: copies the services and prepared queries of a Consul cluster into this one, once or continuously.
+//!
+//! The metadata of an imported host and of its services contains the address that they came from, and so do the notes of its checks. The
+//! import changes and removes only those entries. If a host has moved and registers its services in this cluster, the import no longer
+//! changes it.
+
+mod host;
+mod inventory;
+mod plan;
+
+use crate::{
+    client::{ApiRequest, Client, ClientError},
+    cmd::migration::{self, Datacenters, Item, Report},
+    context::Context,
+    exit::{Exit, usage},
+    interrupt,
+    json::text,
+    server::Server,
+};
+use anyhow::{Context as _, bail};
+use host::{Host, Nodes, is_copy};
+use inventory::Inventory;
+use konsul_api::catalog::{NodeKind, NodeOverview};
+use plan::{Destination, Object, Plan, is_same_cluster};
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+use tokio::time::sleep;
+
+/// With `--watch`: the maximum wait of a blocking query to the source. A service without checks appears after this time.
+const WAIT: Duration = Duration::from_secs(10);
+/// Pause after a failure.
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// `konsulctl services import`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Copies hosts, services, the status of their checks, and prepared queries, which get new ids. The \
+                  command lists what stays behind, for example another name of the datacenter.\n\n\
+                  Hosts and queries that are already registered here stay unchanged. If both clusters have a host of \
+                  the same name, its services are imported on a host NAME-consul, except those that are registered \
+                  here, too. Imported hosts and services that the other cluster no longer has are removed.\n\n\
+                  This cluster does not run imported checks: they keep their status until the next import. When a host \
+                  has joined this cluster, the next import removes its copies.\n\n\
+                  Examples:\n  konsulctl services import http://consul.example:8500\n  \
+                  konsulctl services import http://127.0.0.1:8500 --watch     # while clients move, one after the other"
+)]
+pub(crate) struct Import {
+    /// A server or an agent of the other cluster
+    #[arg(value_name = "URL")]
+    from: Server,
+    /// File with a management token of the other cluster; `-` reads stdin [default: the same token as here]
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<String>,
+    /// Continue, and import every change, until Ctrl-C
+    #[arg(long)]
+    watch: bool,
+}
+
+/// The result of an import.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+struct Imported {
+    /// Hosts that now exist here.
+    hosts: usize,
+    /// Service instances on these hosts.
+    services: usize,
+    /// Prepared queries that now exist here.
+    queries: usize,
+    /// Imported hosts with another name here, because both clusters have a host of that name. Maps the original name to the new one.
+    renamed: BTreeMap<String, String>,
+    /// Hosts that were not imported, because both possible names are already registered here.
+    kept: Vec<String>,
+    /// Hosts that were removed here, because the other cluster no longer has them.
+    removed: Vec<String>,
+    /// Imported hosts with checks, which this cluster does not run.
+    unchecked: Vec<String>,
+    #[serde(flatten)]
+    report: Report,
+}
+
+struct Importer<'c> {
+    from: Client,
+    mark: String,
+    context: &'c Context,
+    /// The hosts as they were last written, by their names here.
+    written: BTreeMap<String, Host>,
+    /// The servers and agents that are known to have no copies.
+    swept: BTreeSet<String>,
+}
+
+pub(crate) async fn run(args: &Import, context: &Context) -> anyhow::Result<Exit> {
+    // An import into a Consul agent would change nothing, and look like a success.
+    context.client.refuse_consul().await?;
+    let from = migration::source(&args.from, args.token_file.as_deref(), context)?;
+    let mark = args.from.to_string();
+    let mut importer = Importer { from, mark, context, written: BTreeMap::new(), swept: BTreeSet::new() };
+    let imported = Box::pin(importer.sync()).await?;
+    let shown = context.output.result(&imported, || in_words(&imported))?;
+    // An interrupted change is repeated by the next import.
+    if args.watch { interrupt::ends(Box::pin(importer.follow(imported.report.left))).await } else { Ok(shown) }
+}
+
+fn in_words(imported: &Imported) -> String {
+    let Imported { hosts, services, queries, renamed, kept: _, removed, unchecked, report } = imported;
+    let mut text = format!("imported: {services} services on {hosts} hosts, {queries} prepared queries");
+    if !renamed.is_empty() {
+        let renamed: Vec<String> = renamed.iter().map(|(there, here)| format!("{there} as {here}")).collect();
+        text.push_str(&format!("\nunder another name, because both clusters have such a host: {}", renamed.join(", ")));
+    }
+    if !removed.is_empty() {
+        text.push_str(&format!("\nremoved, because the other cluster no longer has them: {}", removed.join(", ")));
+    }
+    if !unchecked.is_empty() {
+        text.push_str(&format!(
+            "\nthis cluster does not run the checks of these hosts, so only an import changes their status: {}",
+            unchecked.join(", ")
+        ));
+    }
+    text + &report.in_words()
+}
+
+impl Importer<'_> {
+    /// Returns the names of the hosts that belong to this cluster. The catalog follows a moment later, and until then such a host has the mark
+    /// of the import. `None`: the cluster that receives the services is Consul, which has no such list.
+    async fn joined(&self) -> anyhow::Result<Option<BTreeSet<String>>> {
+        let nodes: Vec<NodeOverview> = self.context.client.list("/v1/cluster/nodes").await?;
+        let joined = nodes.iter().filter(|node| matches!(node.kind, Some(NodeKind::Server | NodeKind::Agent)));
+        Ok((!nodes.is_empty()).then(|| joined.map(|node| node.name.to_ascii_lowercase()).collect()))
+    }
+
+    /// Imports every change, and never returns. `left` has what was already named as staying behind.
+    async fn follow(&mut self, mut left: Vec<String>) -> anyhow::Result<Exit> {
+        let output = self.context.output;
+        let mut index = 1;
+        loop {
+            let done = async {
+                index = self.changed(index).await?;
+                self.sync().await
+            };
+            match done.await {
+                Ok(Imported { removed, report, .. }) => {
+                    if !removed.is_empty() {
+                        output.note(&format!("removed: {}", removed.join(", ")));
+                    }
+                    report.notes.iter().for_each(|note| output.note(note));
+                    for new in report.left.iter().filter(|one| !left.contains(one)) {
+                        output.note(&format!("not imported: {new}"));
+                    }
+                    left = report.left;
+                }
+                Err(error) => {
+                    output.note(&format!("{error:#}; trying again"));
+                    sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// Waits until any check changes.
+    async fn changed(&self, index: u64) -> anyhow::Result<u64> {
+        let request = ApiRequest::get("/v1/health/state/any").until_passed(index, WAIT).patient(WAIT * 2);
+        let answer = self.from.ask(&request).await?;
+        let index = answer.index().unwrap_or(1);
+        answer.bytes().await?;
+        Ok(index)
+    }
+
+    async fn sync(&mut self) -> anyhow::Result<Imported> {
+        let reading = || format!("read the other cluster {} (--token-file sets the token for it)", self.mark);
+        let source = Inventory::read(&self.from).await.with_context(reading)?;
+        let nodes = host::nodes(&self.context.client).await?;
+        if is_same_cluster(&source.nodes, &nodes) {
+            let mark = &self.mark;
+            return Err(usage(format!(
+                "{mark} belongs to the cluster that would receive the services; nothing was changed"
+            )));
+        }
+        let joined = self.joined().await?;
+        let here = self.destination(nodes, joined.as_ref(), &source.nodes).await?;
+        let Plan { items, kept } = plan::plan(&source, &here);
+        let mut imported = Imported { kept, ..Imported::default() };
+        let mut gone = here.copies.clone();
+        for Item { what, verdict } in items {
+            match imported.report.admit(&what, verdict) {
+                Some(Object::Host { original, copy }) => {
+                    let is_known = gone.remove(&copy.name().to_ascii_lowercase());
+                    imported.count(original, &copy);
+                    self.write(copy, is_known).await?;
+                }
+                Some(Object::Query(query)) => match self.create(&query).await? {
+                    Some(why) => imported.report.leave(&what, &why),
+                    None => imported.queries += 1,
+                },
+                Some(Object::KnownQuery) => imported.queries += 1,
+                None => {}
+            }
+        }
+        for name in gone {
+            let name = text(&here.nodes[&name], "Node").to_owned();
+            self.deregister(&json!({ "Node": name })).await?;
+            self.written.remove(&name);
+            imported.removed.push(name);
+        }
+        imported.report.notes = self.sweep(joined.unwrap_or_default(), &imported.renamed).await?;
+        Ok(imported)
+    }
+
+    async fn destination(
+        &self,
+        nodes: Nodes,
+        joined: Option<&BTreeSet<String>>,
+        there: &Nodes,
+    ) -> anyhow::Result<Destination> {
+        let client = &self.context.client;
+        let has_joined = |name: &String| joined.is_some_and(|joined| joined.contains(name));
+        let copies = nodes.iter().filter(|(name, node)| is_copy(node, &self.mark) && !has_joined(name));
+        let copies: BTreeSet<String> = copies.map(|(name, _)| name.clone()).collect();
+        let shared = nodes.iter().filter(|(name, _)| there.contains_key(*name) && !copies.contains(*name));
+        let namesakes =
+            inventory::hosts(shared.map(|(_, node)| text(node, "Node").to_owned()).collect(), client).await?;
+        let own = |host: &Host| (host.name().to_ascii_lowercase(), host.without_copies(&self.mark));
+        Ok(Destination {
+            datacenter: Datacenters::read(client).await?.own,
+            is_consul: joined.is_none(),
+            namesakes: namesakes.iter().map(own).collect(),
+            queries: client.list("/v1/query").await?,
+            nodes,
+            copies,
+        })
+    }
+
+    /// Removes the copies that a host has taken over when it joined: it does not run their checks, so they would pass for ever. Returns a
+    /// note about each such host. The services that the source still has were just imported under the host's other name.
+    async fn sweep(
+        &mut self,
+        joined: BTreeSet<String>,
+        renamed: &BTreeMap<String, String>,
+    ) -> anyhow::Result<Vec<String>> {
+        let mut notes = Vec::new();
+        let names = joined.difference(&self.swept).cloned().collect();
+        for host in inventory::hosts(names, &self.context.client).await? {
+            let surplus = host.surplus(&host.without_copies(&self.mark));
+            let mut removed = Vec::new();
+            for row in &surplus {
+                self.deregister(row).await?;
+                removed.push(match text(row, "CheckID") {
+                    "" => format!("service {}", text(row, "ServiceID")),
+                    check => format!("check {check}"),
+                });
+            }
+            if !removed.is_empty() {
+                let name = host.name();
+                let copy = renamed.get(name).map(|copy| format!(" Meanwhile, {copy} has those of the other cluster."));
+                notes.push(format!(
+                    "removed from {name}, which has joined this cluster and does not run imported checks: {}. Register \
+                     them on that host.{}",
+                    removed.join(", "),
+                    copy.unwrap_or_default()
+                ));
+            }
+        }
+        self.swept = joined;
+        Ok(notes)
+    }
+
+    async fn write(&mut self, host: Host, is_known: bool) -> anyhow::Result<()> {
+        let name = host.name();
+        if is_known && self.written.get(name) == Some(&host) {
+            return Ok(());
+        }
+        if is_known {
+            let before = Host::read(name, &self.context.client).await?;
+            if self.joined().await?.is_some_and(|joined| joined.contains(&name.to_ascii_lowercase())) {
+                bail!("{name} has just joined this cluster");
+            }
+            for row in before.surplus(&host) {
+                self.deregister(&row).await?;
+            }
+        }
+        for registration in host.registrations(&self.mark) {
+            let request = ApiRequest::put("/v1/catalog/register").json(&registration)?;
+            self.context.client.ask(&request).await?;
+        }
+        self.written.insert(name.to_owned(), host);
+        Ok(())
+    }
+
+    /// Creates a prepared query, or returns why this cluster refuses it.
+    async fn create(&self, query: &Value) -> anyhow::Result<Option<String>> {
+        match migration::refusal(&ApiRequest::post("/v1/query").json(query)?, &self.context.client).await {
+            // A token for hosts and services alone still imports those.
+            Err(error) if error.downcast_ref().and_then(ClientError::status) == Some(403) => {
+                Ok(Some(error.to_string()))
+            }
+            other => other,
+        }
+    }
+
+    async fn deregister(&self, what: &Value) -> anyhow::Result<()> {
+        let request = ApiRequest::put("/v1/catalog/deregister").json(what)?;
+        self.context.client.ask(&request).await?;
+        Ok(())
+    }
+}
+
+impl Imported {
+    fn count(&mut self, original: String, copy: &Host) {
+        self.hosts += 1;
+        self.services += copy.services.len();
+        if !copy.checks.is_empty() {
+            self.unchecked.push(copy.name().to_owned());
+        }
+        if original != copy.name() {
+            self.renamed.insert(original, copy.name().to_owned());
+        }
+    }
+}

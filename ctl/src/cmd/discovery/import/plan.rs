@@ -1,0 +1,227 @@
+//! Gives each host, service and prepared query of the source a verdict.
+
+use super::{
+    host::{Host, LIVENESS, Nodes},
+    inventory::Inventory,
+};
+use crate::{
+    cmd::migration::{Item, Verdict},
+    json::{elements, essence, text},
+};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Suffix for an imported host whose name is already taken here: that is the name of a member, which only the member may change.
+const OF_BOTH: &str = "-consul";
+const HIDDEN: &str = "<hidden>";
+
+/// What the receiving cluster already has.
+#[derive(Debug, Default)]
+pub(super) struct Destination {
+    pub(super) datacenter: String,
+    pub(super) is_consul: bool,
+    pub(super) nodes: Nodes,
+    /// The names, in lower case, of the hosts that an earlier import from this source has written, and that have not joined since.
+    pub(super) copies: BTreeSet<String>,
+    /// The other hosts whose names the source has too, by their names in lower case.
+    pub(super) namesakes: BTreeMap<String, Host>,
+    pub(super) queries: Vec<Value>,
+}
+
+/// An object in the form in which it is written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Object {
+    Host {
+        /// Its name in the source.
+        original: String,
+        copy: Host,
+    },
+    Query(Value),
+    /// A query that the destination already has.
+    KnownQuery,
+}
+
+/// The verdicts.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) items: Vec<Item<Object>>,
+    /// The hosts that stay behind because both of their possible names are taken.
+    pub(super) kept: Vec<String>,
+}
+
+pub(super) fn plan(source: &Inventory, here: &Destination) -> Plan {
+    let mut plan = Plan { items: settings(source, here), kept: Vec::new() };
+    let is_taken = |name: &str| {
+        let name = name.to_ascii_lowercase();
+        here.nodes.contains_key(&name) && !here.copies.contains(&name)
+    };
+    for host in &source.hosts {
+        let original = host.name();
+        let what = format!("host {original}");
+        let name = if is_taken(original) { format!("{original}{OF_BOTH}") } else { original.to_owned() };
+        if name != original && (is_taken(&name) || source.nodes.contains_key(&name.to_ascii_lowercase())) {
+            plan.items.push(Item::stays_behind(what, format!("this name and {name} are already in use")));
+            plan.kept.push(original.to_owned());
+            continue;
+        }
+        for proxy in host.services.iter().filter(|service| is_of_mesh(service)) {
+            let what = format!("service {} on {original}", text(proxy, "ID"));
+            plan.items.push(Item::stays_behind(what, "it is a part of the service mesh, which Konsul does not have"));
+        }
+        plan.items.push(Item { what, verdict: copy(host, &name, here) });
+    }
+    for query in &source.queries {
+        plan.items.extend(self::query(query, source, here));
+    }
+    plan
+}
+
+fn settings(source: &Inventory, here: &Destination) -> Vec<Item<Object>> {
+    let mut items = Vec::new();
+    let there = &source.datacenters.own;
+    if !there.eq_ignore_ascii_case(&here.datacenter) {
+        let step = if here.is_consul {
+            format!("Set up Consul with datacenter = \"{there}\"")
+        } else {
+            format!("Set http.datacenter = \"{there}\" on each server and agent, and restart them")
+        };
+        let why = format!(
+            "this cluster is {}, so ?dc={there} and names like web.service.{there}.consul fail here. {step}",
+            here.datacenter
+        );
+        items.push(Item::stays_behind(format!("the name of the datacenter {there}"), why));
+    }
+    for other in source.datacenters.others.iter().filter(|other| **other != here.datacenter) {
+        let why = "Konsul forwards no requests to other datacenters, and queries do not fail over to them";
+        items.push(Item::stays_behind(format!("datacenter {other}"), why));
+    }
+    if source.may_be_incomplete {
+        let why = "there may be some; use --token-file with a management token of the other cluster";
+        items.push(Item::stays_behind("entries that the token may not read", why));
+    }
+    items
+}
+
+fn is_of_mesh(service: &Value) -> bool {
+    !text(service, "Kind").is_empty()
+}
+
+/// Returns whether both are the same instance, which clients would otherwise find twice.
+fn is_same_service(own: &Value, other: &Value) -> bool {
+    own["Service"] == other["Service"] && (own["ID"] == other["ID"] || own["Port"] == other["Port"])
+}
+
+fn copy(host: &Host, name: &str, here: &Destination) -> Verdict<Object> {
+    let namesake = here.namesakes.get(&host.name().to_ascii_lowercase());
+    let own = namesake.map_or(&[][..], |namesake| namesake.services.as_slice());
+    let mut copy = host.clone();
+    copy.retain(|service| !is_of_mesh(service) && !own.iter().any(|own| is_same_service(own, service)));
+    if copy.services.is_empty() && copy.checks.iter().all(|check| check["CheckID"] == LIVENESS) {
+        // An external host has no such check, and may be registered only for its name in DNS.
+        if namesake.is_some() {
+            return Verdict::NotNeeded("it is registered here with all of its services".to_owned());
+        } else if !copy.checks.is_empty() {
+            return Verdict::NotNeeded("it is a server or an agent without services".to_owned());
+        }
+    }
+    copy.node["Node"] = name.into();
+    if here.is_consul {
+        copy.rename_liveness();
+    }
+    Verdict::ComesAlong(Object::Host { original: host.name().to_owned(), copy })
+}
+
+/// Returns the verdict on a prepared query, and on its failover if that is lost.
+fn query(query: &Value, source: &Inventory, here: &Destination) -> Vec<Item<Object>> {
+    let name = text(query, "Name");
+    let what = format!("prepared query {}", if name.is_empty() { text(query, "ID") } else { name });
+    if !text(query, "Session").is_empty() {
+        return vec![Item::stays_behind(what, "it is bound to a session; its client has to create it again")];
+    }
+    let mut items = Vec::new();
+    let mut body = json!({ "Name": name, "Token": query["Token"], "Template": query["Template"],
+        "Service": query["Service"], "DNS": query["DNS"] });
+    let failover = elements(&query["Service"]["Failover"], "Datacenters").iter().filter_map(Value::as_str);
+    let others: Vec<&str> = failover.filter(|name| *name != source.datacenters.own).collect();
+    if !others.is_empty() {
+        let why = format!("Konsul cannot ask {}", others.join(", "));
+        items.push(Item::stays_behind(format!("failover of the {what}"), why));
+    }
+    body["Service"]["Failover"]["Datacenters"] = Value::Null;
+    // An existing query is not replaced, because nothing shows whether it is a copy or has been changed here.
+    let known = here.queries.iter().find(|known| text(known, "Name") == name && text(known, "Session").is_empty());
+    let verdict = match known {
+        Some(known) if is_same_query(known, &body) => Verdict::ComesAlong(Object::KnownQuery),
+        Some(_) => {
+            Verdict::StaysBehind("this cluster has another one of this name; delete it to import this one".to_owned())
+        }
+        None if body["Token"] == HIDDEN => Verdict::StaysBehind(
+            "the other cluster does not reveal its token; create it here with that token".to_owned(),
+        ),
+        None => Verdict::ComesAlong(Object::Query(body)),
+    };
+    items.push(Item { what, verdict });
+    items
+}
+
+/// Compares two queries. Their tokens may be hidden, so it only matters whether they have one.
+fn is_same_query(one: &Value, other: &Value) -> bool {
+    ["Template", "Service", "DNS"].iter().all(|member| essence(&one[*member]) == essence(&other[*member]))
+        && text(one, "Token").is_empty() == text(other, "Token").is_empty()
+}
+
+/// Returns whether both catalogs share a host, so that they are the same cluster. Ids of hosts are unique, and an import does not copy
+/// them.
+pub(super) fn is_same_cluster(there: &Nodes, here: &Nodes) -> bool {
+    let ids = |nodes: &Nodes| -> BTreeSet<String> {
+        nodes.values().map(|node| text(node, "ID").to_ascii_lowercase()).filter(|id| !id.is_empty()).collect()
+    };
+    !ids(there).is_disjoint(&ids(here))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cmd::migration::Datacenters;
+
+    fn nodes(names: &[&str]) -> Nodes {
+        names.iter().map(|name| (name.to_ascii_lowercase(), json!({ "Node": name, "ID": name }))).collect()
+    }
+
+    #[test]
+    fn a_host_that_both_clusters_have_gets_another_name() {
+        let there = nodes(&["Old", "new", "Both", "odd"]);
+        let host =
+            |node: &Value| Host { node: node.clone(), services: vec![json!({ "ID": "web" })], checks: Vec::new() };
+        let source = Inventory {
+            datacenters: Datacenters { own: String::new(), others: Vec::new() },
+            hosts: there.values().map(host).collect(),
+            nodes: there,
+            queries: Vec::new(),
+            may_be_incomplete: false,
+        };
+        let here = Destination {
+            nodes: nodes(&["old", "both", "odd", "odd-consul"]),
+            copies: ["old".to_owned()].into(),
+            ..Destination::default()
+        };
+        let Plan { items, kept } = plan(&source, &here);
+        let names = items.iter().filter_map(|item| match &item.verdict {
+            Verdict::ComesAlong(Object::Host { original, copy }) => Some((original.as_str(), copy.name())),
+            _ => None,
+        });
+        assert_eq!(names.collect::<Vec<_>>(), [("Both", "Both-consul"), ("new", "new"), ("Old", "Old")]);
+        assert_eq!(kept, ["odd"]);
+        assert!(
+            is_same_cluster(&nodes(&["a", "b"]), &nodes(&["b"])) && !is_same_cluster(&nodes(&["a"]), &nodes(&["b"]))
+        );
+    }
+
+    #[test]
+    fn an_instance_that_is_registered_here_is_not_imported_again() {
+        let service = |id: &str, port: u16| json!({ "ID": id, "Service": "web", "Port": port });
+        for (other, is_same) in [(service("w", 81), true), (service("x", 80), true), (service("x", 81), false)] {
+            assert_eq!(is_same_service(&service("w", 80), &other), is_same, "{other:?}");
+        }
+    }
+}

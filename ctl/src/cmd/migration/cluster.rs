@@ -1,0 +1,66 @@
+//! Requests to the two clusters of an import. Each of them may be Consul or Konsul.
+
+use super::MANAGEMENT_POLICY;
+use crate::{
+    bearer,
+    client::{ApiRequest, Client},
+    context::Context,
+    json::{elements, text},
+    server::{Server, Source},
+};
+use anyhow::Context as _;
+use serde_json::Value;
+use std::time::Duration;
+
+/// Returns a client for the cluster that is imported. Without a file, it sends the same token as to this cluster.
+pub(crate) fn source(from: &Server, token_file: Option<&str>, context: &Context) -> anyhow::Result<Client> {
+    let token = token_file.map(bearer::in_file).transpose()?;
+    Ok(context.client.with(vec![from.clone()], Duration::MAX).named_by(Source::Flag).by(token))
+}
+
+/// The datacenters that a cluster knows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Datacenters {
+    pub(crate) own: String,
+    /// Those that it is federated with.
+    pub(crate) others: Vec<String>,
+}
+
+impl Datacenters {
+    pub(crate) async fn read(cluster: &Client) -> anyhow::Result<Self> {
+        // This list needs no permission. It is sorted by distance, so the cluster's own name is the first.
+        let names: Vec<String> = cluster.get("/v1/catalog/datacenters").await?;
+        let (own, others) = names.split_first().context("the cluster lists no datacenter")?;
+        Ok(Self { own: own.clone(), others: others.to_vec() })
+    }
+}
+
+/// Returns whether the lists of this cluster may be incomplete without saying so.
+///
+/// Konsul marks such a list with a header. Consul 1.8 does not, and only a token that may read policies can find out what it is denied.
+/// So only a management token without further policies is known to see everything there.
+pub(crate) async fn may_hide_entries(cluster: &Client) -> anyhow::Result<bool> {
+    if !cluster.reaches_consul().await {
+        return Ok(false);
+    }
+    match cluster.get::<Value>("/v1/acl/token/self").await {
+        Ok(token) => {
+            let manages = matches!(elements(&token, "Policies"), [only] if text(only, "ID") == MANAGEMENT_POLICY);
+            Ok(!manages || !elements(&token, "Roles").is_empty())
+        }
+        // Access control is off.
+        Err(error) if error.status() == Some(401) => Ok(false),
+        // The request had no token.
+        Err(error) if error.status() == Some(403) => Ok(true),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Writes an object. Returns the reason if the cluster refuses this object, and an error if it would accept no other one either.
+pub(crate) async fn refusal(request: &ApiRequest, cluster: &Client) -> anyhow::Result<Option<String>> {
+    match cluster.ask(request).await {
+        Ok(answer) => Ok(answer.bytes().await.map(|_| None)?),
+        Err(error) if error.is_leaderless() || matches!(error.status(), None | Some(401 | 403)) => Err(error.into()),
+        Err(error) => Ok(Some(error.to_string())),
+    }
+}

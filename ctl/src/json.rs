@@ -1,0 +1,30 @@
+//! Reads objects of the API whose members differ between versions of Consul.
+
+use serde_json::Value;
+
+/// Returns the text of a member, which is empty if the object lacks it.
+pub(crate) fn text<'v>(object: &'v Value, member: &str) -> &'v str {
+    object[member].as_str().unwrap_or_default()
+}
+
+/// Returns the elements of a member, which Go writes as `null` or omits if there are none.
+pub(crate) fn elements<'v>(object: &'v Value, member: &str) -> &'v [Value] {
+    object[member].as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Returns the value without its empty members, or `None` if nothing is left. Versions differ in which empty members they write.
+pub(crate) fn essence(value: &Value) -> Option<Value> {
+    let is_empty = match value {
+        Value::Object(members) => {
+            let members = members.iter().filter_map(|(name, value)| Some((name.clone(), essence(value)?)));
+            let members: serde_json::Map<_, _> = members.collect();
+            return (!members.is_empty()).then_some(Value::Object(members));
+        }
+        Value::Array(elements) => elements.is_empty(),
+        Value::String(text) => text.is_empty(),
+        Value::Number(number) => number.as_u64() == Some(0),
+        Value::Bool(is_set) => !is_set,
+        Value::Null => true,
+    };
+    (!is_empty).then(|| value.clone())
+}
