@@ -27,11 +27,11 @@ while true; do sleep 3600; done
 """
 # What a program without Konsul's tools sees: the address of a service in DNS.
 QUERY = """
-import socket, struct
+import socket, struct, sys
 name = b"".join(bytes([len(part)]) + part for part in b"consul.service.consul".split(b".")) + b"\\0"
 client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 client.settimeout(5)
-client.sendto(struct.pack(">6H", 1, 256, 1, 0, 0, 0) + name + struct.pack(">2H", 1, 1), ("127.0.0.1", 8600))
+client.sendto(struct.pack(">6H", 1, 256, 1, 0, 0, 0) + name + struct.pack(">2H", 1, 1), ("127.0.0.1", int(sys.argv[1])))
 assert struct.unpack(">6H", client.recv(4096)[:12])[3] > 0
 """
 
@@ -101,10 +101,11 @@ def block_with(text, kind, line):
 
 
 def move_from_consul(page, scratch, programs):
-    """Runs Konsul beside Consul, and then gives it the usual ports, as the page says. Clients notice only the new address."""
+    """Runs Konsul beside Consul, and then gives it the usual ports, as the page says. Moved clients keep their new address."""
     text = page.read_text()
     config = block_with(text, "toml", "[peer]")
     begin = block_with(text, "text", "systemctl enable --now konsul")
+    may_restart = block_with(text, "text", "cluster can-restart")
     usual_ports = block_with(text, "text", "systemctl disable --now consul")
     hosts = Hosts(programs)
     try:
@@ -120,12 +121,14 @@ def move_from_consul(page, scratch, programs):
         hosts.run("n1", "konsulctl --server http://127.0.0.1:18500 kv put app/color blue")
         for host in hosts.names:
             hosts.wait(host, "sudo konsulctl autopilot health")
-            hosts.run(host, usual_ports)
+            hosts.run(host, may_restart + usual_ports)
             hosts.wait(host, "konsulctl --server http://127.0.0.1:8500 health --ready")
         for host in hosts.names:
             hosts.run(host, 'test "$(konsulctl --server http://127.0.0.1:8500 kv get app/color)" = blue')
             hosts.run(host, f"konsulctl --server http://127.0.0.1:8500 kv put app/{host} 1")
-            hosts.wait(host, f"python3 -c '{QUERY}'")
+            hosts.run(host, 'test "$(konsulctl --server http://127.0.0.1:18500 kv get app/color)" = blue')
+            for port in (8600, 18600):
+                hosts.wait(host, f"python3 -c '{QUERY}' {port}")
         # A host that joins later needs the present port.
         hosts.wait("n1", "[[ $(sudo konsulctl cluster generate-token) == *10.88.0.1:8300* ]]")
         hosts.wait("n1", "sudo konsulctl autopilot health")
