@@ -16,6 +16,7 @@ mod duration;
 mod exit;
 mod feed;
 mod file;
+mod hcl;
 mod hint;
 mod interrupt;
 mod json;

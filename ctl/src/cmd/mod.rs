@@ -17,7 +17,7 @@ pub(crate) mod kv;
 pub(crate) mod leaderless;
 pub(crate) mod lock;
 pub(crate) mod membership;
-pub(crate) mod migration;
+pub(crate) mod migrate;
 pub(crate) mod node;
 pub(crate) mod notify;
 pub(crate) mod operator;
@@ -28,6 +28,7 @@ pub(crate) mod sessions;
 pub(crate) mod snapshot;
 pub(crate) mod tls;
 pub(crate) mod token;
+pub(crate) mod transfer;
 pub(crate) mod txn;
 pub(crate) mod ui;
 pub(crate) mod upgrade;
@@ -100,6 +101,9 @@ pub(crate) enum Command {
     /// Upgrade the nodes one after the other, and finalize the upgrade
     #[command(subcommand)]
     Upgrade(upgrade::Upgrade),
+    /// Prepare the move from Consul
+    #[command(subcommand)]
+    Migrate(migrate::Migrate),
     /// Find problems of this host and its cluster, and show what to do about them
     Doctor(doctor::Doctor),
     /// Send a message when something fails, and when it works again
@@ -154,6 +158,7 @@ pub(crate) async fn run(command: Command, whole: clap::Command, context: &Contex
         Command::Autopilot(autopilot) => autopilot::run(autopilot, context).await,
         Command::Operator(operator) => operator::run(operator, context).await,
         Command::Upgrade(upgrade) => upgrade::run(upgrade, context).await,
+        Command::Migrate(migrate) => migrate::run(&migrate, context).await,
         Command::Recover(recover) => recover::run(recover, context).await,
         Command::Snapshot(snapshot) => snapshot::run(snapshot, context).await,
         Command::Health(health) => node::run_health(&health, context).await,

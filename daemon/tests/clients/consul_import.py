@@ -1,4 +1,4 @@
-"""The imports of `konsulctl` between Konsul and Consul 1.8.7, which has access control and another datacenter."""
+"""`konsulctl migrate plan`, and the imports between Konsul and Consul 1.8.7, which has access control and another datacenter."""
 
 import json
 import os
@@ -192,6 +192,50 @@ class Services(WithBoth):
         self.assertIn("check disk, check service:shop, service shop", self.copy("services", old, new)["notes"][0])
         self.assertEqual(sorted(new.checks("n4")), ["serfHealth", "smtp"])
         self.assertEqual(list(new.ask("GET", "catalog/node/n4")["Services"]), ["mail"])
+
+
+class Plan(WithBoth):
+
+    def plan(self, source, *options, code):
+        return self.konsulctl(self.new, "migrate", "plan", source.url, "--token-file", source.file, *options, code=code)
+
+    def test_objects_and_settings_get_the_verdicts_that_an_import_confirms(self):
+        old = self.old
+        files = self.scratch / "consul.d"
+        files.mkdir()
+        (files / "a.hcl").write_text('encrypt = "gossip secret"')
+        (files / "notes.txt").write_text("Consul does not read this.")
+        self.assertIn("Nothing stays behind", self.plan(old, "--config", files, code=0))
+        (files / "b.json").write_text('{"encrypt": "gossip secret')
+        said = self.plan(old, "--config", files, code=7)
+        self.assertIn("b.json: they are unknown: line 1", said)
+        self.assertNotIn("gossip secret", said)
+        self.assertIn("management token", self.plan(self.weak(f"{READ_ALL} {DISCOVERY}"), code=3))
+        self.assertIn("is not Consul", self.plan(self.new, code=3))
+
+        old.register("db1", "db", "ping")
+        for key in ("k" * 1024, "k" * 1025):
+            old.ask("PUT", f"kv/{key}", 1)
+        old.ask("PUT", "session/create", {"Name": "leader", "Checks": []})
+        old.ask("POST", "connect/intentions", {"SourceName": "web", "DestinationName": "db", "Action": "deny"})
+        old.ask("PUT", "config", {"Kind": "service-defaults", "Name": "db"})
+        old.ask("POST", "query", {"Name": "mesh", "Service": {"Service": "db", "Connect": True}})
+        secret = old.secret(Policies=[old.policy("misspelled", 'srevice "a" { policy = "read" }')])
+        said = self.plan(old, "--json", code=7)
+        self.assertNotIn(secret, said)
+        plan = {verdict: [line["what"] for line in lines] for verdict, lines in json.loads(said).items()}
+        config = self.scratch / "consul.json"
+        for what in ("1 key", "host db1", "service db on db1", "check ping on db1", f"datacenter in {config}"):
+            self.assertIn(what, plan["comes_along"])
+        self.assertIn("dev in the command line", plan["not_needed"])
+        for start in ("key kkk", 'session "leader"', "intention web => db", "service-defaults db"):
+            self.assertTrue(any(what.startswith(start) for what in plan["stays_behind"]), start)
+
+        left = self.copy("acl", old, self.new, code=1)["subjects"] + self.copy("services", old, self.new)["subjects"]
+        left.remove("the name of the datacenter fra1")
+        self.assertCountEqual([what for what in plan["stays_behind"] if what.startswith(("policy", "token", "prepared"))], left)
+        self.assertEqual(len(left), 3)
+        self.assertTrue(self.new.ask("PUT", f"kv/{'k' * 1024}", 1))
 
 
 class Leaving(WithBoth):

@@ -1,6 +1,6 @@
 //! `konsulctl acl`: access control.
 
-mod import;
+pub(crate) mod import;
 mod login;
 mod object;
 mod policy;

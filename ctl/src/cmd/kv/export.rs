@@ -7,7 +7,7 @@ use super::{
     key::{Key, note_if_unusual},
 };
 use crate::{
-    cmd::migration::may_hide_entries,
+    cmd::transfer::may_hide_entries,
     context::Context,
     exit::Exit,
     file::{Destination, Stream, WholeFile},

@@ -7,7 +7,7 @@ use crate::{
             ANONYMOUS,
             object::{Kind, METHOD, POLICY, ROLE, RULE},
         },
-        migration::Datacenters,
+        transfer::Datacenters,
     },
     exit::unmet,
     json::{elements, text},

@@ -1,12 +1,15 @@
 //! `konsulctl acl import`: copies policies, roles and tokens of a Consul cluster, so that clients keep their tokens.
 
+mod forecast;
 mod inventory;
 mod plan;
+
+pub(crate) use forecast::forecast;
 
 use super::object::{METHOD, POLICY, ROLE, RULE};
 use crate::{
     client::ApiRequest,
-    cmd::migration::{self, Item, Report, Verdict},
+    cmd::transfer::{self, Item, Report},
     context::Context,
     duration::now_ms,
     exit::Exit,
@@ -16,7 +19,6 @@ use anyhow::Context as _;
 use inventory::{Destination, Inventory, TOKEN};
 use plan::{Noun, Object, Plan};
 use serde::Serialize;
-use std::collections::BTreeSet;
 
 /// `konsulctl acl import`.
 #[derive(Debug, clap::Args)]
@@ -52,7 +54,7 @@ struct Imported {
 }
 
 pub(super) async fn run(args: &Import, context: &Context) -> anyhow::Result<Exit> {
-    let source = migration::source(&args.from, Some(&args.token_file), context)?;
+    let source = transfer::source(&args.from, Some(&args.token_file), context)?;
     let inventory = Box::pin(Inventory::read(&source)).await.context("read the other cluster")?;
     let destination = Destination::read(&context.client).await?;
     let done = write(plan::plan(&inventory, &destination, now_ms()), context).await?;
@@ -70,19 +72,8 @@ fn in_words(done: &Imported) -> String {
 
 async fn write(plan: Plan, context: &Context) -> anyhow::Result<Imported> {
     let mut done = Imported { report: Report { notes: plan.notes, ..Report::default() }, ..Imported::default() };
-    let mut missing = BTreeSet::new();
-    for Item { what, mut verdict } in plan.items {
-        if let Verdict::ComesAlong(object) = &verdict {
-            // Checked here, because this cluster may have another object with the name of the missing one.
-            let refusal = match object.needs.iter().find(|needed| missing.contains(*needed)) {
-                Some(needed) => Some(format!("it needs the {needed}")),
-                None => migration::refusal(&request(object, context).await?, &context.client).await?,
-            };
-            verdict = refusal.map_or(verdict, Verdict::StaysBehind);
-        }
-        if matches!(verdict, Verdict::StaysBehind(_)) {
-            missing.insert(what.clone());
-        }
+    let refusal = async |object: &Object| transfer::refusal(&request(object, context).await?, &context.client).await;
+    for Item { what, verdict } in plan::settle(plan.items, refusal).await? {
         match done.report.admit(&what, verdict).map(|object| object.noun) {
             Some(Noun::Policy) => done.policies += 1,
             Some(Noun::Role) => done.roles += 1,

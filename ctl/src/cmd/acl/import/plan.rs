@@ -6,20 +6,21 @@ use super::inventory::{Destination, Inventory, Settings};
 use crate::{
     cmd::{
         acl::{ANONYMOUS, ANONYMOUS_POLICY},
-        migration::{Item, MANAGEMENT_POLICY, Verdict},
+        transfer::{Item, MANAGEMENT_POLICY, Verdict},
     },
     json::{elements, essence, text},
 };
 use konsul_api::time::parse_rfc3339;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
 const HIDDEN: &str = "<hidden>";
 /// Members that describe the stored row, and the rules of a legacy token, which become a policy.
 const BOOKKEEPING: [&str; 7] = ["ID", "Hash", "CreateIndex", "ModifyIndex", "CreateTime", "Legacy", "Rules"];
 /// The members of a token that cannot be changed after its creation.
 const CREDENTIALS: [&str; 3] = ["AccessorID", "SecretID", "ExpirationTime"];
-/// The kinds of legacy rules that have names. Each such name is a prefix.
-const LEGACY_NAMED: [&str; 7] = ["agent", "event", "key", "node", "query", "service", "session"];
+/// The kinds of rules that have names. In a legacy token, each such name is a prefix.
+pub(super) const NAMED_KINDS: [&str; 7] = ["agent", "event", "key", "node", "query", "service", "session"];
 const LEGACY_UNNAMED: [&str; 2] = ["keyring", "operator"];
 
 /// The kind of an object.
@@ -93,6 +94,30 @@ pub(super) fn plan(source: &Inventory, destination: &Destination, now_ms: u64) -
     }
     planner.settings();
     planner.plan
+}
+
+/// Offers each object that comes along to `refusal`, which returns the reason if the destination refuses it. Returns the final verdicts.
+pub(super) async fn settle(
+    mut items: Vec<Item<Object>>,
+    refusal: impl AsyncFn(&Object) -> anyhow::Result<Option<String>>,
+) -> anyhow::Result<Vec<Item<Object>>> {
+    let mut missing = BTreeSet::new();
+    for item in &mut items {
+        if let Verdict::ComesAlong(object) = &item.verdict {
+            // Not left to the destination, which may have another object with the name of the missing one.
+            let why = match object.needs.iter().find(|needed| missing.contains(*needed)) {
+                Some(needed) => Some(format!("it needs the {needed}")),
+                None => refusal(object).await?,
+            };
+            if let Some(why) = why {
+                item.verdict = Verdict::StaysBehind(why);
+            }
+        }
+        if matches!(item.verdict, Verdict::StaysBehind(_)) {
+            missing.insert(item.what.clone());
+        }
+    }
+    Ok(items)
 }
 
 impl Planner<'_> {
@@ -302,12 +327,12 @@ fn legacy_policy(name: &str, original: &str, translation: &Result<String, String
         Err(why) => return Verdict::StaysBehind(format!("the other cluster cannot translate the legacy rules: {why}")),
     };
     let original = original.to_ascii_lowercase();
-    let ignored = LEGACY_NAMED.iter().map(|kind| format!("{kind}_prefix")).find(|kind| original.contains(kind));
+    let ignored = NAMED_KINDS.iter().map(|kind| format!("{kind}_prefix")).find(|kind| original.contains(kind));
     // In the translation, each rule begins a line.
     let starts = rules.lines().filter(|line| line.starts_with(|first: char| first.is_alphabetic() || first == '"'));
     let mut kinds = starts.filter_map(|line| line.split([' ', '"']).find(|word| !word.is_empty()));
     let is_exact = |kind: &str| match kind.strip_suffix("_prefix") {
-        Some(kind) => LEGACY_NAMED.contains(&kind),
+        Some(kind) => NAMED_KINDS.contains(&kind),
         None => LEGACY_UNNAMED.contains(&kind),
     };
     if let Some(kind) = ignored.as_deref().or_else(|| kinds.find(|kind| !is_exact(kind))) {

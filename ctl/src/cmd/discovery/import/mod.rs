@@ -4,13 +4,16 @@
 //! import changes and removes only those entries. If a host has moved and registers its services in this cluster, the import no longer
 //! changes it.
 
+mod forecast;
 mod host;
 mod inventory;
 mod plan;
 
+pub(crate) use forecast::forecast;
+
 use crate::{
     client::{ApiRequest, Client, ClientError},
-    cmd::migration::{self, Datacenters, Item, Report},
+    cmd::transfer::{self, Datacenters, Item, Report},
     context::Context,
     exit::{Exit, usage},
     interrupt,
@@ -94,7 +97,7 @@ struct Importer<'c> {
 pub(crate) async fn run(args: &Import, context: &Context) -> anyhow::Result<Exit> {
     // An import into a Consul agent would change nothing, and look like a success.
     context.client.refuse_consul().await?;
-    let from = migration::source(&args.from, args.token_file.as_deref(), context)?;
+    let from = transfer::source(&args.from, args.token_file.as_deref(), context)?;
     let mark = args.from.to_string();
     let mut importer = Importer { from, mark, context, written: BTreeMap::new(), swept: BTreeSet::new() };
     let imported = Box::pin(importer.sync()).await?;
@@ -290,7 +293,7 @@ impl Importer<'_> {
 
     /// Creates a prepared query, or returns why this cluster refuses it.
     async fn create(&self, query: &Value) -> anyhow::Result<Option<String>> {
-        match migration::refusal(&ApiRequest::post("/v1/query").json(query)?, &self.context.client).await {
+        match transfer::refusal(&ApiRequest::post("/v1/query").json(query)?, &self.context.client).await {
             // A token for hosts and services alone still imports those.
             Err(error) if error.downcast_ref().and_then(ClientError::status) == Some(403) => {
                 Ok(Some(error.to_string()))

@@ -5,7 +5,7 @@ use super::{
     inventory::Inventory,
 };
 use crate::{
-    cmd::migration::{Item, Verdict},
+    cmd::transfer::{Item, Verdict},
     json::{elements, essence, text},
 };
 use serde_json::{Value, json};
@@ -182,7 +182,7 @@ pub(super) fn is_same_cluster(there: &Nodes, here: &Nodes) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::migration::Datacenters;
+    use crate::cmd::transfer::Datacenters;
 
     fn nodes(names: &[&str]) -> Nodes {
         names.iter().map(|name| (name.to_ascii_lowercase(), json!({ "Node": name, "ID": name }))).collect()

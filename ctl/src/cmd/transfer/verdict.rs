@@ -21,7 +21,30 @@ pub(crate) struct Item<T> {
     pub(crate) verdict: Verdict<T>,
 }
 
+impl<T> Verdict<T> {
+    pub(crate) fn map<U>(self, convert: impl FnOnce(T) -> U) -> Verdict<U> {
+        match self {
+            Self::ComesAlong(object) => Verdict::ComesAlong(convert(object)),
+            Self::NotNeeded(why) => Verdict::NotNeeded(why),
+            Self::StaysBehind(why) => Verdict::StaysBehind(why),
+        }
+    }
+}
+
+/// An item for people to read: if it comes along, the text says how.
+pub(crate) type Forecast = Item<String>;
+
+impl Forecast {
+    pub(crate) fn comes_along(what: impl Into<String>, how: impl Into<String>) -> Self {
+        Self { what: what.into(), verdict: Verdict::ComesAlong(how.into()) }
+    }
+}
+
 impl<T> Item<T> {
+    pub(crate) fn not_needed(what: impl Into<String>, why: impl Into<String>) -> Self {
+        Self { what: what.into(), verdict: Verdict::NotNeeded(why.into()) }
+    }
+
     pub(crate) fn stays_behind(what: impl Into<String>, why: impl Into<String>) -> Self {
         Self { what: what.into(), verdict: Verdict::StaysBehind(why.into()) }
     }

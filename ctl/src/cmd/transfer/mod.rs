@@ -1,13 +1,13 @@
-//! The parts that all imports share.
+//! The parts that all imports and `migrate plan` share.
 //!
 //! An import has three steps. It reads the source into an inventory, gives each object a verdict without any I/O, and then writes the
-//! objects that come along. Its report names all others.
+//! objects that come along. Its report names all others. `migrate plan` shows the verdicts instead of writing.
 
 mod cluster;
 mod verdict;
 
 pub(crate) use cluster::{Datacenters, may_hide_entries, refusal, source};
-pub(crate) use verdict::{Item, Report, Verdict};
+pub(crate) use verdict::{Forecast, Item, Report, Verdict};
 
 /// The id of the policy `global-management`, which every cluster has.
 pub(crate) const MANAGEMENT_POLICY: &str = "00000000-0000-0000-0000-000000000001";

@@ -1,0 +1,68 @@
+//! The verdicts of an import into a new cluster, which is not there yet to be asked what it refuses.
+
+use super::{
+    host::{Host, LIVENESS, SERVERS},
+    inventory::Inventory,
+    plan::{self, Destination, Object},
+};
+use crate::{
+    client::Client,
+    cmd::transfer::{Forecast, Item, Verdict},
+    json::{essence, text},
+};
+use serde_json::Value;
+
+const HOW: &str = "by `konsulctl services import`";
+
+/// Returns a verdict on each host, service, check and prepared query.
+pub(crate) async fn forecast(source: &Client) -> anyhow::Result<Vec<Forecast>> {
+    let inventory = Inventory::read(source).await?;
+    let datacenter = inventory.datacenters.own.clone();
+    let mut items = vec![
+        Item::comes_along(format!("the name of the datacenter {datacenter}"), "as http.datacenter"),
+        Item::not_needed(format!("service {SERVERS}"), "Konsul registers its own servers under this name"),
+    ];
+    for Item { what, verdict } in plan::plan(&inventory, &Destination { datacenter, ..Destination::default() }).items {
+        let mut parts = Vec::new();
+        let refusal = match &verdict {
+            Verdict::ComesAlong(Object::Host { copy, .. }) => {
+                parts = of_host(copy);
+                None
+            }
+            Verdict::ComesAlong(Object::Query(query)) => refusal(query),
+            Verdict::ComesAlong(Object::KnownQuery) | Verdict::NotNeeded(_) | Verdict::StaysBehind(_) => None,
+        };
+        let verdict = refusal.map_or_else(|| verdict.map(|_| HOW.to_owned()), Verdict::StaysBehind);
+        items.push(Item { what, verdict });
+        items.extend(parts);
+    }
+    Ok(items)
+}
+
+fn of_host(host: &Host) -> Vec<Forecast> {
+    let name = host.name();
+    let service = |service: &Value| Item::comes_along(format!("service {} on {name}", text(service, "ID")), HOW);
+    let check = |check: &Value| {
+        let what = format!("check {} on {name}", text(check, "CheckID"));
+        if check["CheckID"] == LIVENESS {
+            Item::not_needed(what, "Konsul watches its servers and agents itself")
+        } else if check["Type"] == "docker" {
+            Item::stays_behind(what, "Konsul runs no checks in containers; use a script")
+        } else {
+            Item::comes_along(what, format!("its status {HOW}; it runs when its host registers it"))
+        }
+    };
+    host.services.iter().map(service).chain(host.checks.iter().map(check)).collect()
+}
+
+fn refusal(query: &Value) -> Option<String> {
+    let service = &query["Service"];
+    let of_mesh = [&service["Connect"], &service["Peer"], &service["SamenessGroup"], &service["Failover"]["Targets"]];
+    if of_mesh.into_iter().any(|member| essence(member).is_some()) {
+        return Some("it uses the service mesh or other clusters; its name no longer resolves".to_owned());
+    }
+    let is_known = |variable: &str| variable.starts_with("name.") || variable.starts_with("match(");
+    let is_template = !text(&query["Template"], "Type").is_empty();
+    (is_template && !service.to_string().split("${").skip(1).all(is_known))
+        .then(|| "templates of Konsul have only ${name.…} and ${match(N)}; its names no longer resolve".to_owned())
+}

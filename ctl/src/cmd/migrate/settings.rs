@@ -1,0 +1,285 @@
+//! Gives each setting of Consul a verdict. Only names are shown, because values may be secrets.
+
+use super::{configuration::Document, definitions};
+use crate::{
+    cmd::transfer::{Forecast, Item},
+    hcl::{Members, Value, scalar},
+};
+
+/// What becomes of a setting.
+#[derive(Debug, Clone, Copy)]
+enum Fate {
+    /// It becomes these keys of konsul.toml.
+    Key(&'static str),
+    /// It comes along in this way.
+    Step(&'static str),
+    /// It is not needed, for this reason.
+    Idle(&'static str),
+    /// Unless it is switched off, it stays behind with this effect.
+    Lost(&'static str),
+    /// Each of its blocks is judged by this function.
+    Blocks(fn(&Members) -> Vec<Forecast>),
+}
+use Fate::{Blocks, Idle, Key, Lost, Step};
+
+/// The names of settings, separated by spaces, and their fate. The name of a block covers all of its members.
+const SETTINGS: &[(&str, Fate)] = &[
+    ("service services", Blocks(definitions::service)),
+    ("check checks", Blocks(definitions::check)),
+    ("watches", Blocks(definitions::watch)),
+    ("datacenter", Key("http.datacenter")),
+    ("domain", Key("dns.domain")),
+    ("alt_domain", Key("dns.alt_domain")),
+    ("node_name", Key("node.name")),
+    ("node_meta", Key("node.meta")),
+    ("client_addr", Key("http.listen and dns.listen")),
+    ("ports.http addresses.http", Key("http.listen")),
+    ("ports.https addresses.https", Key("https.listen")),
+    ("ports.dns addresses.dns", Key("dns.listen")),
+    ("ports.server bind_addr", Key("peer.listen")),
+    ("advertise_addr advertise_addr_ipv4 advertise_addr_ipv6", Key("peer.advertise")),
+    ("enable_script_checks enable_local_script_checks", Key("agent.script_checks")),
+    ("dns_config.node_ttl", Key("dns.node_ttl")),
+    ("dns_config.service_ttl.*", Key("dns.service_ttl")),
+    ("dns_config.only_passing", Key("dns.only_passing")),
+    ("dns_config.allow_stale dns_config.max_stale", Key("dns.max_stale")),
+    ("dns_config.enable_truncate", Key("dns.mark_truncated")),
+    ("dns_config.udp_answer_limit", Key("dns.udp_answers_max")),
+    ("dns_config.soa.min_ttl", Key("dns.soa_minimum")),
+    ("cert_file tls.defaults.cert_file tls.https.cert_file", Key("https.cert_file")),
+    ("key_file tls.defaults.key_file tls.https.key_file", Key("https.key_file")),
+    (
+        "ca_file ca_path verify_incoming verify_incoming_https tls.defaults.ca_file tls.defaults.ca_path \
+         tls.defaults.verify_incoming tls.https.ca_file tls.https.ca_path tls.https.verify_incoming",
+        Step("as https.client_ca_file, if clients of HTTPS need certificates"),
+    ),
+    ("limits.kv_max_value_size", Key("http.value_bytes_max")),
+    ("limits.txn_max_req_len", Key("http.txn_bytes_max")),
+    ("limits.http_max_conns_per_client", Key("http.connections_per_client_max")),
+    ("log_level", Key("log.level")),
+    ("log_json", Key("log.format")),
+    ("server", Step("as the role with which this host joins")),
+    ("non_voting_server read_replica", Step("as the role learner")),
+    ("acl.enabled acl_datacenter acl.default_policy acl_default_policy", Step("by `konsulctl acl enable`")),
+    ("acl.enable_key_list_policy acl_enable_key_list_policy", Step("by `konsulctl acl enable --key-list`")),
+    ("acl.tokens.master acl.tokens.initial_management acl_master_token", Step("by `konsulctl acl import`")),
+    ("autopilot", Step("by `konsulctl autopilot`, which has settings of its own")),
+    (
+        "encrypt encrypt_verify_incoming encrypt_verify_outgoing gossip_lan gossip_wan ports.serf_lan ports.serf_wan \
+         serf_lan serf_wan serf_lan_allowed_cidrs serf_wan_allowed_cidrs disable_keyring_file disable_coordinates \
+         protocol reconnect_timeout reconnect_timeout_wan advertise_reconnect_timeout",
+        Idle("Konsul has no gossip"),
+    ),
+    (
+        "bootstrap bootstrap_expect retry_join start_join retry_interval retry_max rejoin_after_leave \
+         leave_on_terminate skip_leave_on_interrupt server_rejoin_age_max auto_config",
+        Idle("a host joins once, with a token, and stays until it is removed"),
+    ),
+    (
+        "performance raft_protocol raft_snapshot_interval raft_snapshot_threshold raft_trailing_logs raft_boltdb \
+         raft_logstore cache rpc use_streaming_backend discovery_max_stale session_ttl_min check_update_interval \
+         dns_config.use_cache dns_config.cache_max_age dns_config.disable_compression http_config.use_cache \
+         limits.rpc_rate limits.rpc_max_burst limits.rpc_max_conns_per_client limits.rpc_handshake_timeout \
+         limits.rpc_client_timeout limits.https_handshake_timeout",
+        Idle("it tunes the internals of Consul"),
+    ),
+    (
+        "verify_outgoing verify_server_hostname verify_incoming_rpc server_name auto_encrypt tls.internal_rpc \
+         tls.defaults.verify_outgoing tls.defaults.verify_server_hostname tls.https.verify_outgoing \
+         acl.tokens.agent acl.tokens.agent_master acl.tokens.agent_recovery acl.tokens.replication \
+         acl.tokens.config_file_service_registration acl_agent_token acl_agent_master_token acl_replication_token",
+        Idle("nodes of Konsul identify themselves by certificates of their cluster"),
+    ),
+    (
+        "acl.down_policy acl.policy_ttl acl.role_ttl acl.token_ttl acl.enable_token_persistence \
+         acl.enable_token_replication acl_down_policy acl_ttl acl_enforce_version_8 enable_acl_replication",
+        Idle("the cluster distributes changes of permissions itself"),
+    ),
+    ("primary_datacenter retry_interval_wan retry_max_wan", Idle("Konsul has one datacenter")),
+    ("dns_config.recursor_timeout dns_config.recursor_strategy", Idle("it only tunes recursors")),
+    ("ui ui_config ui_dir ui_content_path", Idle("Konsul has its own web page")),
+    (
+        "log_file log_rotate_bytes log_rotate_duration log_rotate_max_files enable_syslog syslog_facility",
+        Idle("Konsul logs to the journal"),
+    ),
+    (
+        "data_dir dev node_id disable_host_node_id pid_file enable_debug disable_update_check \
+         disable_anonymous_signature disable_remote_exec license_path reporting unix_sockets",
+        Idle("it concerns only Consul's own process"),
+    ),
+    (
+        "telemetry.disable_hostname telemetry.disable_compat_1.9 telemetry.metrics_prefix telemetry.prefix_filter \
+         telemetry.filter_default telemetry.dogstatsd_tags",
+        Idle("it only shapes Consul's metrics"),
+    ),
+    (
+        "connect config_entries enable_central_service_config ports.grpc ports.grpc_tls addresses.grpc \
+         addresses.grpc_tls tls.grpc ports.sidecar_min_port ports.sidecar_max_port ports.expose_min_port \
+         ports.expose_max_port",
+        Lost("Konsul has no service mesh and no gRPC port; proxies get no configuration"),
+    ),
+    (
+        "retry_join_wan start_join_wan advertise_addr_wan advertise_addr_wan_ipv4 advertise_addr_wan_ipv6 \
+         translate_wan_addrs primary_gateways peering",
+        Lost("Konsul has one datacenter; requests to and from others fail"),
+    ),
+    ("segment segments partition", Lost("Konsul has no segments and no partitions")),
+    ("recursor recursors", Lost("Konsul refuses names outside of its domain; let a resolver forward only that domain")),
+    ("dns_config.a_record_limit", Lost("Konsul limits only answers over UDP without EDNS")),
+    (
+        "acl.tokens.default acl.tokens.dns acl_token",
+        Lost("DNS and clients without a token have only the permissions of the anonymous token"),
+    ),
+    (
+        "telemetry.statsd_address telemetry.statsite_address telemetry.dogstatsd_addr telemetry.circonus_api_token \
+         telemetry.prometheus_retention_time",
+        Lost("Konsul has metrics with other names, for Prometheus at /metrics; dashboards and alerts get no data"),
+    ),
+    (
+        "tls_min_version tls_cipher_suites tls_prefer_server_cipher_suites tls.defaults.tls_min_version \
+         tls.defaults.tls_cipher_suites tls.https.tls_min_version tls.https.tls_cipher_suites",
+        Lost("the versions and ciphers of HTTPS cannot be chosen"),
+    ),
+    ("enable_agent_tls_for_checks", Lost("checks present no client certificate")),
+    ("auto_reload_config", Lost("a changed file needs `systemctl reload konsul`")),
+    ("http_config.response_headers", Lost("responses lack these headers")),
+    (
+        "http_config.block_endpoints http_config.allow_write_http_from",
+        Lost("these requests are accepted unless access control refuses them"),
+    ),
+];
+
+pub(super) fn forecast(document: &Document) -> Vec<Forecast> {
+    let origin = &document.origin;
+    match &document.settings {
+        Ok(settings) => {
+            let items = settings.iter().flat_map(|(name, value)| setting(name, value));
+            items.map(|item| Item { what: format!("{} in {origin}", item.what), ..item }).collect()
+        }
+        Err(error) => {
+            vec![Item::stays_behind(format!("the settings of {origin}"), format!("they are unknown: {error}"))]
+        }
+    }
+}
+
+fn setting(name: &str, value: &Value) -> Vec<Forecast> {
+    if let Some(effect) = loss_by_value(name, value) {
+        return vec![Item::stays_behind(name, effect)];
+    }
+    let Some((_, fate)) = SETTINGS.iter().find(|(names, _)| names.split(' ').any(|known| known == name)) else {
+        return members(name, value);
+    };
+    vec![match *fate {
+        Blocks(judge) => return value.objects().into_iter().flat_map(judge).collect(),
+        Key(key) => Item::comes_along(name, format!("as {key}")),
+        Step(how) => Item::comes_along(name, how),
+        Idle(why) => Item::not_needed(name, why),
+        Lost(_) if is_off(value) => Item::not_needed(name, "it is switched off"),
+        Lost(effect) => Item::stays_behind(name, effect),
+    }]
+}
+
+/// Judges a setting that has no row: by its members if it is a block with known ones, and otherwise as unknown.
+fn members(name: &str, value: &Value) -> Vec<Forecast> {
+    let below = format!("{name}.");
+    let is_block = SETTINGS.iter().flat_map(|(names, _)| names.split(' ')).any(|known| known.starts_with(&below));
+    let members: Vec<_> = value.objects().into_iter().flatten().collect();
+    if !is_block || (members.is_empty() && !is_off(value)) {
+        vec![Item::stays_behind(name, "Konsul does not know this setting")]
+    } else if members.is_empty() {
+        vec![Item::not_needed(name, "it is empty")]
+    } else {
+        members.into_iter().flat_map(|(member, value)| setting(&format!("{below}{member}"), value)).collect()
+    }
+}
+
+/// Returns the effect if a setting stays behind although other values of it would not.
+fn loss_by_value(name: &str, value: &Value) -> Option<&'static str> {
+    let is_socket = matches!(value, Value::Scalar(address) if address.contains("unix://"));
+    match name {
+        "acl.default_policy" | "acl_default_policy" if value.is("allow") => {
+            Some("with access control on, Konsul refuses what no rule allows")
+        }
+        "disable_remote_exec" if value.is("false") => Some("`consul exec` reaches no host"),
+        "addresses.http" | "addresses.https" if is_socket => Some("clients of this socket have to use TCP"),
+        _ if name.starts_with("dns_config.service_ttl.") && name != "dns_config.service_ttl.*" => {
+            Some("Konsul has one TTL for all services")
+        }
+        _ => None,
+    }
+}
+
+fn is_off(value: &Value) -> bool {
+    match value {
+        Value::Scalar(text) => ["", "false", "null", "-1", "0", "0s"].contains(&text.as_str()),
+        Value::List(values) => values.iter().all(is_off),
+        Value::Object(members) => members.is_empty() || scalar(members, "enabled") == Some("false"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{cmd::transfer::Verdict, hcl};
+    use std::collections::BTreeSet;
+
+    /// Returns the settings with a sign for their verdicts: `+` comes along, `.` is not needed, `-` stays behind.
+    fn verdicts(text: &str) -> String {
+        let signed = |Item { what, verdict }: Forecast| match verdict {
+            Verdict::ComesAlong(_) => format!("+{what}"),
+            Verdict::NotNeeded(_) => format!(".{what}"),
+            Verdict::StaysBehind(_) => format!("-{what}"),
+        };
+        let settings = hcl::parse(text).unwrap();
+        settings.iter().flat_map(|(name, value)| setting(name, value)).map(signed).collect::<Vec<_>>().join(", ")
+    }
+
+    #[test]
+    fn each_setting_gets_a_verdict() {
+        for (text, expected) in [
+            (r#"datacenter = "a" encrypt = "k" novel { a = false }"#, "+datacenter, .encrypt, -novel"),
+            (
+                "ports { http = 1 grpc = 2 grpc_tls = -1 new = 3 }",
+                "+ports.http, -ports.grpc, .ports.grpc_tls, -ports.new",
+            ),
+            ("ports {} ports = 1", ".ports, -ports"),
+            ("connect { enabled = false } connect { enabled = true }", ".connect, -connect"),
+            (
+                r#"{"acl": [{"default_policy": "deny", "tokens": {"default": "s"}}]}"#,
+                "+acl.default_policy, -acl.tokens.default",
+            ),
+            (
+                r#"acl_default_policy = "allow" addresses { http = "unix:///a" }"#,
+                "-acl_default_policy, -addresses.http",
+            ),
+            ("disable_remote_exec = true disable_remote_exec = false", ".disable_remote_exec, -disable_remote_exec"),
+            (
+                r#"dns_config { service_ttl { "*" = "1s" web = "2s" } }"#,
+                "+dns_config.service_ttl.*, -dns_config.service_ttl.web",
+            ),
+            (
+                r#"service { name = "a" connect { sidecar_service {} } checks = [{ ttl = "1s" }, { docker_container_id = "c" }] }"#,
+                "+service a, -connect of service a, +a check of the service a, -a check of the service a",
+            ),
+            (
+                r#"service { name = "p" kind = "mesh-gateway" } check { id = "c" script = "x" }"#,
+                "-service p, +check c, -script of check c",
+            ),
+            (r#"watches = [{ type = "key" key = "a" }, { type = "event" }]"#, "+watch of key a, -watch of event"),
+        ] {
+            assert_eq!(verdicts(text), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn each_setting_has_one_row_and_each_key_exists() {
+        let known = include_str!("../../../../daemon/src/config/keys.rs");
+        let mut seen = BTreeSet::new();
+        for (names, fate) in SETTINGS {
+            names.split(' ').for_each(|name| assert!(!name.is_empty() && seen.insert(name), "{name}"));
+            if let Key(keys) = fate {
+                keys.split(" and ").for_each(|key| assert!(known.contains(&format!("(\"{key}\"")), "{key}"));
+            }
+        }
+    }
+}
