@@ -24,7 +24,9 @@ pub(crate) fn run_with(server: &Server, dir: &Path, args: &[&str], stdin: &[u8])
     let mut command = konsulctl(server, dir);
     command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("run konsulctl");
-    child.stdin.take().expect("stdin").write_all(stdin).expect("write stdin");
+    // konsulctl may end without reading its input.
+    let written = child.stdin.take().expect("stdin").write_all(stdin);
+    assert!(written.as_ref().err().is_none_or(|error| error.kind() == std::io::ErrorKind::BrokenPipe), "{written:?}");
     child.wait_with_output().expect("wait")
 }
 

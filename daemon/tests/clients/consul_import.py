@@ -149,14 +149,14 @@ class Tokens(WithBoth):
         # DNS has the permissions of a client without a token.
         self.assertTrue(new.ask("GET", "catalog/service/consul", token=""))
 
-    def test_an_export_from_consul_needs_a_token_that_sees_all_keys(self):
+    def test_an_export_from_consul_warns_unless_the_token_sees_all_keys(self):
         for key in ("app/a", "secret/a"):
             self.old.ask("PUT", f"kv/{key}", 1)
         weak = self.weak(f"{READ_ALL} {NO_SECRETS}").token
         file = self.scratch / "keys.ndjson"
-        self.assertIn("management token", self.konsulctl(self.old, "kv", "export", "--output", file, token=weak, code=1))
-        self.assertFalse(file.exists())
-        self.assertIn("1 keys exported", self.konsulctl(self.old, "kv", "export", "--partial", token=weak))
+        self.assertIn("may be incomplete", self.konsulctl(self.old, "kv", "export", token=weak))
+        self.assertNotIn("may be incomplete", self.konsulctl(self.old, "kv", "export", "--partial", token=weak))
+        self.assertNotIn("may be incomplete", self.konsulctl(self.old, "kv", "export"))
         self.assertIn("2 keys exported", self.konsulctl(self.old, "kv", "export", "--output", file))
         part = self.new.secret(Policies=[self.new.policy("app", 'key_prefix "app/" { policy = "write" }')])
         self.assertIn("secret/a", self.konsulctl(self.new, "kv", "import", file, token=part, code=1))

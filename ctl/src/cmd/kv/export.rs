@@ -26,8 +26,8 @@ const FLUSH_BYTES: usize = 64 * 1024;
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Writes one line per entry: {\"key\":…,\"value\":base64,\"flags\":…}. A key that is not UTF-8 text is \
-                  in \"key_base64\" instead. Fails if the token may not read all entries. An export from Consul \
-                  with access control needs a management token, or --partial.\n\n\
+                  in \"key_base64\" instead. Fails if the token may not read all entries. Consul 1.8 does not \
+                  report that, so use a management token there.\n\n\
                   Examples:\n  konsulctl kv export > all.ndjson\n  konsulctl kv export app/ --output app.ndjson\n  \
                   konsulctl kv export app/ --format consul | consul kv import -"
 )]
@@ -101,9 +101,9 @@ pub(super) async fn run(export: &Export, context: &Context) -> anyhow::Result<Ex
     let mut doubtful = Vec::new();
     let answer = found(context, &path, export.partial).await?;
     if !export.partial && may_hide_entries(&context.client).await? {
-        bail!(
-            "Consul omits the keys that a token may not read, and does not say so; nothing was \
-             exported. Set KONSUL_HTTP_TOKEN to a management token of Consul, or accept a part with --partial"
+        context.output.note(
+            "Warning: this export may be incomplete, because Consul silently omits the keys that a token may not read. \
+             Set KONSUL_HTTP_TOKEN to a management token of Consul, or accept a part with --partial",
         );
     }
     if let Some(mut answer) = answer {
