@@ -36,7 +36,7 @@ use crate::config::{Config, Loaded};
 use crate::http::{AdminSocketError, PortKind, TlsPort};
 use crate::metrics::Metrics;
 use crate::peer::{Pool, Transport};
-use crate::raft::{Consensus, StartError};
+use crate::raft::{Consensus, StartError, begin_drain};
 use crate::storage::{self, Identity, OpenError, Space, SpaceConfig, Storage, StorageConfig};
 use crate::systemd::{Passed, SocketsError, Supervisor};
 use crate::telemetry::events;
@@ -366,7 +366,7 @@ impl Running {
         self.supervisor.stopping();
         supervise::stopping(&self.supervisor, "transferring leadership");
         // First, while everything still works: pending writes are then forwarded to the new leader and not lost.
-        self.consensus.membership().hand_over().await;
+        begin_drain(&self.consensus).await;
         // Blocking queries return with the current index, and other requests are completed.
         supervise::stopping(&self.supervisor, "completing the requests in progress");
         self.http.close().await;

@@ -394,6 +394,12 @@ pub fn behind(consensus: &Consensus, index: u64) -> Option<Duration> {
     consensus.inner.gauges.behind(index)
 }
 
+/// Prepares for a stop of this node: it transfers leadership, and in an outage its requests no longer wait for a leader.
+pub async fn begin_drain(consensus: &Consensus) {
+    consensus.inner.replica.participation.set_draining();
+    consensus.membership().hand_over().await;
+}
+
 /// Builds the raft core, which does not run yet.
 async fn build(parts: Parts) -> Result<Replica, StartError> {
     let Parts { config, storage, identity, info, pool, space, metrics, clock } = parts;

@@ -103,7 +103,7 @@ impl LeaderWait {
     /// Waits before the next attempt, or returns an error if the time is used up.
     async fn pause(&mut self, replica: &Replica) -> Result<(), ReadError> {
         let waited = self.started.elapsed();
-        if waited >= replica.settings.hold {
+        if waited >= replica.hold() {
             return Err(ReadError::NoLeader { waited_ms: millis(waited) });
         }
         replica.leadership.pause(&mut self.backoff).await;

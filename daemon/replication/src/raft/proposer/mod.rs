@@ -199,7 +199,7 @@ impl Proposer {
                 return result;
             }
             let waited = started.elapsed();
-            if waited >= self.replica.settings.hold {
+            if waited >= self.replica.hold() {
                 return Err(NotCommitted::NoLeader { waited_ms: millis(waited) });
             }
             self.replica.leadership.pause(&mut backoff).await;
@@ -501,7 +501,7 @@ impl Proposer {
                     group::answer(members, result);
                 }
                 AttemptResult::NotAppended => {
-                    let hold = self.replica.settings.hold;
+                    let hold = self.replica.hold();
                     let members = group::refuse_forwarded(members);
                     let (late, rest): (Vec<_>, Vec<_>) = members.into_iter().partition(|m| m.since.elapsed() >= hold);
                     for member in late {

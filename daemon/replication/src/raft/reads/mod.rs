@@ -201,7 +201,7 @@ impl ReadGate {
                 return Ok(index);
             }
             let waited = started.elapsed();
-            if waited >= self.replica.settings.hold {
+            if waited >= self.replica.hold() {
                 return Err(ReadError::NoLeader { waited_ms: millis(waited) });
             }
             self.replica.leadership.pause(&mut backoff).await;

@@ -139,6 +139,11 @@ impl Replica {
         !contact.known_leader && silent
     }
 
+    /// Returns how long a request waits for a leader. In an outage, the wait would only delay a node that is stopping.
+    pub(super) fn hold(&self) -> Duration {
+        if self.participation.is_draining() && self.is_leaderless() { Duration::ZERO } else { self.settings.hold }
+    }
+
     /// Returns the member with this id.
     pub(super) fn peer(&self, id: u64) -> Option<Peer> {
         let metrics = self.raft.server_metrics();

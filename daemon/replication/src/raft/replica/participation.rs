@@ -16,6 +16,8 @@ pub(in crate::raft) struct Participation {
     leaves: AtomicBool,
     /// Whether that reason is that the cluster was recovered and continued without it.
     left_behind: AtomicBool,
+    /// Whether this node completes its last requests before it stops.
+    drains: AtomicBool,
     /// The reason why this node must stop.
     failed: watch::Sender<Option<String>>,
     /// The time before which no vote is given, because a restarted voter has forgotten its promise to a leader.
@@ -34,6 +36,7 @@ impl Participation {
             departed: watch::Sender::new(None),
             leaves: AtomicBool::new(false),
             left_behind: AtomicBool::new(false),
+            drains: AtomicBool::new(false),
             failed: watch::Sender::new(None),
             votes_from: clock.now().plus(lease),
             may_campaign: AtomicBool::new(false),
@@ -76,6 +79,15 @@ impl Participation {
 
     pub(in crate::raft) fn is_left_behind(&self) -> bool {
         self.left_behind.load(Ordering::SeqCst)
+    }
+
+    /// Records that this node completes its last requests before it stops.
+    pub(in crate::raft) fn set_draining(&self) {
+        self.drains.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        self.drains.load(Ordering::SeqCst)
     }
 
     /// Records that the raft core or the storage has failed.
