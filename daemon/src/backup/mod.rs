@@ -29,7 +29,7 @@ pub use chain::{Break, Chain, ChainError};
 pub use header::{Header, members};
 pub use held_keys::EphemeralKeys;
 pub use moment::{Reached, Unknown, Until};
-pub use registrations::bring_back;
+pub use registrations::{bring_back, keep_for_lost_members};
 pub use replay::{ReplayError, archive_of, find, replay};
 pub use report::{Done, ReportError, Reported, follow, report};
 pub use restore::{Chunker, Chunks, Gone, KeyEntry, Origin, Replaced, RestoreError, entries_of, leap, replace};

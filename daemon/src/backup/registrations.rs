@@ -6,7 +6,7 @@ use crate::raft::{Consensus, ProposeError};
 use crate::telemetry::chain;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use konsul_state::{
-    CatalogWrite, Check, CheckStatus, DecodeError, HostRows, Node, NotApplied, Origin, PreparedQuery,
+    CatalogWrite, Check, CheckStatus, DecodeError, Deregistration, HostRows, Node, NotApplied, Origin, PreparedQuery,
     PreparedQueryWrite, Proposal, Registration, SERF_HEALTH, Service, StateError, Store, VERSION_OF_SESSIONS, View,
 };
 
@@ -137,7 +137,7 @@ fn absent(node: &str) -> Check<'_> {
         id: SERF_HEALTH,
         name: "Serf Health Status",
         status: CheckStatus::Critical,
-        output: "restored from an archive; this host has not joined the cluster again",
+        output: "this host has not joined the cluster again since a restore or a recovery",
         ..Check::default()
     }
 }
@@ -162,4 +162,33 @@ pub(super) fn leave_absent(host: &HostRows) -> Result<Option<Registration<'_>>, 
         node: Node { id: "", ..node },
         ..Registration::default()
     }))
+}
+
+/// Keeps the registrations of the members that a forced recovery has excluded. Their hosts count as absent until they join again.
+pub async fn keep_for_lost_members(consensus: &Consensus) -> Result<(), RestoreError> {
+    let undecoded = |error: DecodeError| RestoreError::Source { why: chain(&error) };
+    let lost = consensus.state().view().and_then(|view| other_servers(&view, &consensus.identity().name));
+    for host in lost.map_err(unread)? {
+        let registrations = missing(&host, &HostRows::default()).map_err(undecoded)?;
+        // The leader removes a host without registrations.
+        let Some(node) = registrations.first().map(|first| first.node.name) else { continue };
+        // This ends the sessions of the host, and removes the rows that described it as a member.
+        write(consensus, &CatalogWrite::Deregister(Deregistration { node, service_id: "", check_id: "" })).await?;
+        for registration in registrations {
+            write(consensus, &CatalogWrite::Register(registration)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the hosts that the catalog has as members, except this one.
+fn other_servers(view: &View, own: &str) -> Result<Vec<HostRows>, StateError> {
+    let mut servers = Vec::new();
+    for name in names(view)? {
+        let belongs = view.check(&name, SERF_HEALTH)?.is_some_and(|check| !is_of_people(check.value.origin));
+        if belongs && !name.eq_ignore_ascii_case(own) && view.agent_host(&name)?.is_none() {
+            servers.push(view.host(&name)?);
+        }
+    }
+    Ok(servers)
 }

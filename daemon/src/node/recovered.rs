@@ -1,7 +1,8 @@
 //! Moves the log forward after a forced recovery. Clients may have seen log indexes of the lost majority that the surviving node
 //! never had. The log therefore continues at much higher indexes before the node answers, so that clients never see an index twice.
+//! The services of the lost members are kept at the same time, before the leader would remove them with their hosts.
 
-use crate::backup::leap;
+use crate::backup::{RestoreError, keep_for_lost_members, leap};
 use crate::raft::{Consensus, Consistency, LeapError, ProposeError, ReadError, continue_beyond};
 use crate::telemetry::chain;
 use konsul_state::{Index, StateError, WriteRecord};
@@ -22,6 +23,8 @@ enum MoveError {
     Read(#[from] ReadError),
     #[error(transparent)]
     Leap(#[from] LeapError),
+    #[error("keep the services of the lost members")]
+    Services(#[from] RestoreError),
     #[error("record that the log was moved")]
     Propose(#[from] ProposeError),
 }
@@ -64,6 +67,7 @@ async fn move_on(consensus: &Consensus) -> Result<(), MoveError> {
         (view.applied()?.get(), record.map_or(0, |(_, index)| index.get()))
     };
     continue_beyond(consensus, Index::new(applied + 1), leap(applied)).await?;
+    keep_for_lost_members(consensus).await?;
     consensus.propose(&WriteRecord { key: KEY, value: &epoch, index: before }).await?;
     Ok(())
 }
