@@ -60,6 +60,52 @@ pub struct RecoverPlan {
     pub warnings: Vec<String>,
 }
 
+/// What a member learns by asking the other members before a recovery.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survey {
+    /// The data directory of the asking node.
+    pub data_dir: String,
+    /// The id of its cluster, a UUID.
+    pub cluster_id: String,
+    /// Its node id.
+    pub node_id: u64,
+    /// Its recovery epoch.
+    pub epoch: u32,
+    /// Whether its cluster has a sealing key, and its host has none.
+    pub lacks_sealing_key: bool,
+    /// The other members.
+    pub members: Vec<AskedMember>,
+}
+
+/// A member that was asked before a recovery.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AskedMember {
+    /// The name of the member.
+    pub name: String,
+    /// Whether it votes, as far as the asking node knows.
+    pub voter: bool,
+    /// Its reply.
+    pub reply: MemberReply,
+}
+
+/// The reply of a member, or the reason why there is none.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MemberReply {
+    /// It runs in the epoch of the asking node, and its log ends here.
+    Runs(LogPosition),
+    /// It runs in a newer epoch, so the cluster was recovered already.
+    NewerEpoch,
+    /// It runs in an older epoch, and stops when it reaches the asking node.
+    OlderEpoch,
+    /// It reports that the cluster has removed the asking node.
+    Removed,
+    /// Its host may be up, but no member answers there, for this reason.
+    Silent(String),
+    /// Its host cannot be reached, for this reason.
+    Unreachable(String),
+}
+
 /// The result of recovering a node's data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoverAnswer {

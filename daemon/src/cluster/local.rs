@@ -86,7 +86,7 @@ fn takes(listen: SocketAddr, ip: IpAddr) -> bool {
 }
 
 /// Returns whether this is the address of this node's own peer listener.
-pub(super) fn is_own(address: SocketAddr, listen: SocketAddr) -> bool {
+pub fn is_own(address: SocketAddr, listen: SocketAddr) -> bool {
     let ip = address.ip();
     let is_ours = || ip.is_loopback() || this_host().addresses.iter().any(|own| own.ip == ip);
     address.port() == listen.port() && takes(listen, ip) && (!listen.ip().is_unspecified() || is_ours())

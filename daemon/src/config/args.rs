@@ -104,8 +104,11 @@ pub enum OfflineData {
         /// The new name
         name: String,
     },
-    /// Let the configured node set its data aside at its next start, and join with the token on standard input: 0 done, 3 not possible
-    /// now
+    /// Ask the members on standard input, a list as `inspect` prints it, in the name of the configured node. The node may run: 0 done,
+    /// 3 not possible now
+    Survey,
+    /// Ask the cluster to admit the configured node with the token on standard input. If it does, the node sets its data aside at its
+    /// next start, and joins: 0 done, 3 not possible now
     Rejoin,
     /// Make the configured node the only voter of its cluster, after a majority is lost for good. Use `konsulctl recover`,
     /// which checks the conditions

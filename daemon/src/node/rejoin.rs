@@ -9,7 +9,7 @@
 use super::{NodeError, TokenFileError};
 use crate::clock::Clock;
 use crate::cluster::entry_requests::{EnterError, Entered, EntryKind, EntryRequests};
-use crate::cluster::identity::{Authority, AuthorityError};
+use crate::cluster::identity::{Authority, AuthorityError, IdentityFiles};
 use crate::cluster::token::{self, NoRandomness, Purpose, Token, is_contact};
 use crate::durable::{self, DurableError};
 use crate::peer::Disks;
@@ -27,6 +27,8 @@ use tokio::sync::Mutex;
 
 /// The file with the token in the data directory. It exists until the node is a member again.
 const TOKEN: &str = "rejoin-token";
+/// The directory with the key that the cluster has admitted before the data was set aside. It is removed with the token.
+const ADMISSION: &str = "rejoin-admission";
 /// The token is normally used within seconds, but the host may be switched off in between.
 const TOKEN_LIFE: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// Maximum number of members that the token lists.
@@ -172,7 +174,18 @@ pub(super) fn set_aside_if_due(wanted: &StorageConfig) -> Result<(), NodeError> 
         tracing::warn!(message_id, %why, %moved_to, "the outdated data was moved aside; this node joins the cluster \
                                                      again, under another id");
     }
+    if wanted.data_dir.join(TOKEN).exists() {
+        // The cluster counts the use of a token once for each key, and returns the same membership.
+        let admitted = IdentityFiles::in_data_dir(&admission_dir(&wanted.data_dir));
+        let copied = IdentityFiles::in_data_dir(&wanted.data_dir).copy_joining_key(&admitted);
+        copied.map_err(|error| NodeError::Identity { source: io::Error::other(error) })?;
+    }
     Ok(())
+}
+
+/// Returns the directory in which a stopped node keeps its key while it asks for admission.
+pub(super) fn admission_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join(ADMISSION)
 }
 
 /// Returns the token with which this node joins again, if there is one.
@@ -194,6 +207,14 @@ pub(super) fn keep_token(data_dir: &Path, token: &Token) -> Result<(), DurableEr
 
 /// Removes the token after the node has joined.
 pub(super) fn forget_token(data_dir: &Path) {
+    let admission = admission_dir(data_dir);
+    // Without the token, the key belongs to an interrupted command, which needs it when it is repeated.
+    if data_dir.join(TOKEN).exists()
+        && admission.exists()
+        && let Err(error) = std::fs::remove_dir_all(&admission)
+    {
+        tracing::warn!(%error, path = %admission.display(), "a copy of the key of this node was not removed");
+    }
     if let Err(error) = durable::remove(&data_dir.join(TOKEN)) {
         tracing::warn!(
             error = chain(&error),

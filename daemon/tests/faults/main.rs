@@ -50,6 +50,7 @@ mod partition;
 mod pause;
 mod point_in_time;
 mod recovery;
+mod recovery_mistakes;
 mod refusals;
 mod reload;
 mod restored_locks;

@@ -178,8 +178,9 @@ fn ended(code: Option<u8>, settings: &Settings) -> Option<Finding> {
             let data = data.display();
             // The directory itself may be a disk.
             let remedy = format!(
-                "to join again, as root: mkdir {data}.old && mv {data}/* {data}.old && systemctl start konsul && \
-                 konsulctl cluster join -; otherwise remove the package"
+                "to join again, as root: konsulctl recover rejoin - (on an agent, or with static peers or certificate \
+                 files: mkdir {data}.old && mv {data}/* {data}.old && systemctl start konsul && konsulctl cluster join -); \
+                 otherwise remove the package"
             );
             ("the node stopped: its cluster has removed it, or continued without it", remedy)
         }
@@ -376,6 +377,7 @@ mod tests {
     fn the_advice_for_a_removed_node_is_not_a_restart() {
         let settings = Settings::of("");
         let removed = ended(Some(3), &settings).expect("a finding").remedy.expect("a remedy");
+        assert!(removed.starts_with("to join again, as root: konsulctl recover rejoin -"), "{removed}");
         assert!(removed.contains("mv /var/lib/konsul/*") && removed.contains("cluster join"), "{removed}");
         assert_eq!((ended(Some(0), &settings), ended(None, &settings)), (None, None));
     }

@@ -6,7 +6,9 @@ mod apply;
 mod node;
 mod plan;
 mod rejoin;
+mod risks;
 mod run;
+mod running;
 mod service;
 
 use crate::{context::Context, exit::Exit, output};
@@ -17,28 +19,31 @@ use std::path::PathBuf;
 /// `konsulctl recover …`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Recover {
-    /// Continue with the node of this host: plan, copy its data, make it the only voter, start it
+    /// Continue with the node of this host: ask the other members, copy its data, make it the only voter, start it
     #[command(
         after_help = "Use this only if a majority is permanently lost. Run it on the host of the node that the plan \
-                      chooses; a learner in another site will do. It stops the node, and starts it again. Writes that \
-                      only the lost nodes had are lost. The other nodes come back with `konsulctl recover rejoin`.\n\n\
+                      chooses; a learner in another site will do. It first asks the other members, and refuses if a \
+                      majority answers, if one has newer writes, or if another take-over has begun. Then it stops the \
+                      node, and starts it again. Writes that only the lost nodes had are lost. After an interruption, \
+                      run it again. The other nodes come back with `konsulctl recover rejoin`.\n\n\
                       Examples:\n  konsulctl recover run --dry-run\n  \
                       konsulctl recover run --dead n2 --dead n3 --cluster 8d2c9f0e-…\n\n\
-                      Exit codes: 0 the node leads a cluster of one and accepts writes, 1 failed: the data is \
-                      unchanged, or in the copy that the error names, 2 wrong usage, 3 not possible now, or not \
-                      needed: a majority still has its data, 4 what is left is damaged, 7 the cluster was recovered, \
+                      Exit codes: 0 the node leads a cluster of one and accepts writes, 1 failed: remove the \
+                      cause, and run it again, 2 wrong usage, 3 refused, or not \
+                      needed: nothing was changed, 4 what is left is damaged, 7 the cluster was recovered, \
                       but the node does not serve yet: see its log"
     )]
     Run(run::Run),
     /// Join again with this host, after its cluster continued without it
     #[command(
         after_help = "For a member that a recovered cluster refuses, or that lost its majority for good. It stops the \
-                      node, sets its data aside, and joins with the token as a new member with the same name. With a \
-                      token for a learner it does not vote.\n\n\
+                      node, and asks the cluster to admit it as a new member with the same name. Only then does it set \
+                      the data aside. With a token for a learner the node does not vote. After an interruption, run it \
+                      again.\n\n\
                       Examples:\n  sudo konsulctl recover rejoin -            # then paste the token\n  \
                       sudo konsulctl recover rejoin --token-file token.txt\n\n\
-                      Exit codes: 0 the node is a member again, 1 failed, 2 wrong usage, 3 not possible now, or not \
-                      needed, 7 the node was started, but is not ready yet: see its log"
+                      Exit codes: 0 the node is a member again, 1 failed, 2 wrong usage, 3 refused, or not \
+                      needed: nothing was changed, 7 the node was started, but is not ready yet: see its log"
     )]
     Rejoin(rejoin::Rejoin),
     /// Describe the data of a stopped node
@@ -66,7 +71,7 @@ pub(crate) enum Recover {
     },
     /// Make the stopped node on this host, which a plan has chosen, the only voter of the cluster
     #[command(
-        after_help = "The data is copied first. The cluster keeps its identity and gets a new epoch: nodes that come \
+        after_help = "Unlike `recover run`, this asks no other member. The data is copied first. The cluster keeps its identity and gets a new epoch: nodes that come \
                       back with old data are refused and stop. They rejoin with empty data directories.\n\n\
                       Make sure that the other nodes are off, or that clients cannot reach them. Otherwise a majority \
                       of them that returns without contact to the survivor continues as a second cluster.\n\n\

@@ -5,10 +5,14 @@ use crate::{
         precondition,
         snapshot::{Konsuld, answer},
     },
+    exit::is_unmet,
     file::text_file,
 };
 use anyhow::Context as _;
-use konsul_api::recover::{RecoverAnswer, RecoverPlan, RejoinAnswer, StoppedNode};
+use konsul_api::{
+    archive::ArchivedMember,
+    recover::{RecoverAnswer, RecoverPlan, RejoinAnswer, StoppedNode, Survey},
+};
 use serde::de::DeserializeOwned;
 use std::{
     io::{self, Write as _},
@@ -39,6 +43,20 @@ impl Node {
         answer(self.konsuld.command(self.config.as_deref()).args(["data", "inspect"]).args(dir))
     }
 
+    /// Returns the data of the node on this host, or `None` if the node may be running: its data cannot be read then.
+    pub(super) fn if_stopped(&self) -> anyhow::Result<Option<StoppedNode>> {
+        match self.inspect(None) {
+            Ok(data) => Ok(Some(data)),
+            Err(error) if is_unmet(&error) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Asks these members in the name of this node, which may be running.
+    pub(super) fn survey(&self, members: &[ArchivedMember]) -> anyhow::Result<Survey> {
+        self.with_input("survey", &serde_json::to_vec(members)?)
+    }
+
     /// Reads data directories, and saved answers of `recover inspect`.
     pub(super) fn read_all(&self, sources: &[PathBuf]) -> anyhow::Result<Vec<StoppedNode>> {
         sources
@@ -55,13 +73,18 @@ impl Node {
         answer(self.konsuld.command(self.config.as_deref()).args(args))
     }
 
-    /// Lets this node set its data aside at its next start, and join with this token.
+    /// Asks the cluster of this token for admission. If it is granted, this node sets its data aside at its next start, and joins.
     pub(super) fn rejoin(&self, token: &str) -> anyhow::Result<RejoinAnswer> {
+        self.with_input("rejoin", token.as_bytes())
+    }
+
+    /// Runs `konsuld data WORK` with this standard input.
+    fn with_input<T: DeserializeOwned>(&self, work: &str, input: &[u8]) -> anyhow::Result<T> {
         let (reader, mut writer) = io::pipe()?;
-        // A token fits into the buffer of the pipe.
-        writer.write_all(token.as_bytes())?;
+        // A token or a list of members fits into the buffer of the pipe.
+        writer.write_all(input)?;
         drop(writer);
-        answer(self.konsuld.command(self.config.as_deref()).args(["data", "rejoin"]).stdin(reader))
+        answer(self.konsuld.command(self.config.as_deref()).args(["data", work]).stdin(reader))
     }
 }
 

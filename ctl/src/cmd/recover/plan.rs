@@ -7,7 +7,7 @@ use crate::{
 use konsul_api::{
     number::majority,
     number::to_u64,
-    recover::{RecoverPlan, StoppedNode},
+    recover::{AskedMember, MemberReply, RecoverPlan, StoppedNode},
 };
 
 /// Chooses the survivor: the undamaged node of the newest epoch with the longest log.
@@ -51,7 +51,8 @@ pub(super) fn plan(mut nodes: Vec<StoppedNode>) -> anyhow::Result<RecoverPlan> {
     }
     let missing: Vec<String> =
         voters.iter().filter(|member| !is_there(member.id)).map(|member| member.name.clone()).collect();
-    let warnings = warnings(&survivor, &nodes, &missing, majority);
+    let mut warnings = warnings(&survivor, &nodes, &missing, majority);
+    warnings.extend(unread_learners(&survivor, &nodes));
     Ok(RecoverPlan {
         cluster_id: survivor.cluster_id.clone(),
         epoch: survivor.epoch,
@@ -60,6 +61,34 @@ pub(super) fn plan(mut nodes: Vec<StoppedNode>) -> anyhow::Result<RecoverPlan> {
         nodes,
         missing,
         warnings,
+    })
+}
+
+/// Adds the replies of the members to a plan: a voter that answers is not missing, and each member without a reply is named.
+pub(super) fn with_replies(mut plan: RecoverPlan, asked: &[AskedMember]) -> RecoverPlan {
+    let runs = |name: &String| asked.iter().any(|it| it.name == *name && matches!(it.reply, MemberReply::Runs(_)));
+    plan.missing.retain(|name| !runs(name));
+    let voters = plan.survivor.members.iter().filter(|member| member.voter).count();
+    plan.warnings = warnings(&plan.survivor, &plan.nodes, &plan.missing, majority(voters));
+    plan.warnings.extend(asked.iter().filter_map(|AskedMember { name, reply, .. }| match reply {
+        MemberReply::Runs(last) => {
+            Some(format!("{name} answers, with index {}; it stops and has to rejoin", last.index))
+        }
+        MemberReply::Silent(why) | MemberReply::Unreachable(why) => Some(format!("{name} could not be asked: {why}")),
+        MemberReply::NewerEpoch | MemberReply::OlderEpoch | MemberReply::Removed => None,
+    }));
+    plan
+}
+
+fn unread_learners(survivor: &StoppedNode, nodes: &[StoppedNode]) -> Option<String> {
+    let is_seen = |id: u64| nodes.iter().any(|node| node.node_id == id);
+    let unseen = survivor.members.iter().filter(|member| !member.voter && !is_seen(member.id));
+    let unseen: Vec<&str> = unseen.map(|member| member.name.as_str()).collect();
+    (!unseen.is_empty()).then(|| {
+        format!(
+            "{} may have newer writes, which would be lost: compare the last index in `konsulctl cluster status` there",
+            unseen.join(", ")
+        )
     })
 }
 
@@ -83,15 +112,6 @@ fn warnings(survivor: &StoppedNode, nodes: &[StoppedNode], missing: &[String], m
     }
     if !survivor.members.iter().any(|member| member.id == survivor.node_id && member.voter) {
         warnings.push(format!("{} was not a voter; it becomes one", survivor.name));
-    }
-    let is_seen = |id: u64| nodes.iter().any(|node| node.node_id == id);
-    let unseen = survivor.members.iter().filter(|member| !member.voter && !is_seen(member.id));
-    let unseen: Vec<&str> = unseen.map(|member| member.name.as_str()).collect();
-    if !unseen.is_empty() {
-        warnings.push(format!(
-            "{} may have newer writes, which would be lost: compare the last index in `konsulctl cluster status` there",
-            unseen.join(", ")
-        ));
     }
     for node in nodes.iter().filter(|node| node.damage.is_some() || node.left_behind.is_some()) {
         let why = node.damage.as_deref().or(node.left_behind.as_deref()).unwrap_or_default();
@@ -117,7 +137,7 @@ pub(super) fn in_words(plan: &RecoverPlan) -> String {
         plan.cluster_id,
         plan.survivor.name,
         plan.epoch + 1,
-        plan.missing.join(", ")
+        if plan.missing.is_empty() { "none".to_owned() } else { plan.missing.join(", ") }
     )
 }
 

@@ -1,6 +1,9 @@
 //! `konsulctl recover rejoin`: lets a member that its cluster has left behind join it again.
 
-use super::{node::Node, service::Service};
+use super::{
+    node::Node,
+    service::{Service, check_needed},
+};
 use crate::{cmd::cluster::read_token, context::Context, exit::Exit};
 use konsul_api::token::Token;
 use std::path::PathBuf;
@@ -24,17 +27,18 @@ pub(super) async fn run(rejoin: Rejoin, context: &Context) -> anyhow::Result<Exi
     let Rejoin { token, token_file, service, node } = rejoin;
     node.check_readable()?;
     let token = Token::parse(&read_token(token, token_file, context)?)?.render();
-    let halted = service.halt(&node, context).await?;
-    let done = match node.rejoin(&token) {
+    let is_running = node.if_stopped()?.is_none();
+    if is_running {
+        check_needed(context).await?;
+    }
+    let mut halted = service.halt(is_running, context.output)?;
+    let done = match halted.attempt(|| node.rejoin(&token)).await {
         Ok(done) => done,
-        Err(error) => {
-            service.resume(&halted, context.output)?;
-            return Err(error);
-        }
+        Err(error) => return Err(halted.abandon(error)),
     };
     let text = format!("{} joins with the token; its former data stays in {}", done.name, done.data_dir);
     context.output.step("rejoin", &done, || text)?;
-    service.start("the node joins again", context).await?;
+    halted.start("the node joins again", context).await?;
     context.output.step("ready", &done.name, || format!("{} is a member again", done.name))?;
     Ok(Exit::Done)
 }

@@ -1,11 +1,22 @@
 //! `konsulctl recover run`: the whole recovery on the host of the survivor, from the plan to a node that serves.
 
-use super::{apply::recovered, node::Node, plan, service::Service};
+use super::{
+    apply::recovered,
+    node::Node,
+    plan,
+    risks::{Risks, last_of},
+    running,
+    service::{Halted, Service, check_needed},
+};
 use crate::{
     context::Context,
     exit::{Exit, is_unmet, unmet},
+    output::Output,
 };
-use konsul_api::recover::{RecoverPlan, StoppedNode};
+use konsul_api::{
+    archive::ArchivedMember,
+    recover::{RecoverPlan, StoppedNode, Survey},
+};
 use std::path::PathBuf;
 
 /// `konsulctl recover run`.
@@ -15,8 +26,8 @@ pub(crate) struct Run {
     /// Data of the nodes on other hosts: answers of `recover inspect --json`, or data directories
     #[arg(value_name = "SOURCE")]
     sources: Vec<PathBuf>,
-    /// Lost voter that is off and stays off; repeat the option for each one. A lost voter that returns without contact to the survivor
-    /// could continue by itself
+    /// Member that is off and stays off; repeat the option for each one. Lost voters that return without contact to the survivor
+    /// could continue by themselves
     #[arg(long, value_name = "NODE")]
     dead: Vec<String>,
     /// The id of the cluster, as the plan prints it, to confirm that it is the right one
@@ -24,67 +35,156 @@ pub(crate) struct Run {
     cluster: Option<String>,
     #[command(flatten)]
     service: Service,
-    /// Print which node would continue and what would be lost, and change nothing. The node stops for a moment
+    /// Print which node would continue and what would be lost, and change nothing.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     node: Node,
+    #[command(flatten)]
+    risks: Risks,
+}
+
+/// The work that is left.
+enum Work {
+    TakeOver(Box<RecoverPlan>),
+    /// An earlier run has made the node with this name the only voter.
+    Start(String),
 }
 
 pub(super) async fn run(run: &Run, context: &Context) -> anyhow::Result<Exit> {
+    let output = context.output;
+    // The plan names the members that do not answer.
+    context.has_told_of_nodes.set(true);
     run.node.check_readable()?;
-    let halted = run.service.halt(&run.node, context).await?;
-    let plan = run.plan(&halted.data);
-    if run.dry_run || plan.is_err() {
-        run.service.resume(&halted, context.output)?;
-    }
-    let plan = plan?;
-    context.output.step("plan", &plan, || plan::in_words(&plan))?;
-    if run.dry_run {
-        let start = &run.service.start_with;
-        let text = format!("would make this node the only voter, after a copy of its data, and run: {start}");
-        context.output.step("start", start, || text)?;
-        return Ok(Exit::Done);
-    }
-    let done = match run.node.recover(&plan) {
-        Ok(done) => done,
-        Err(error) => {
-            // Otherwise, the data may be half changed.
-            if is_unmet(&error) {
-                run.service.resume(&halted, context.output)?;
-            }
-            return Err(error);
+    let stopped = run.node.if_stopped()?;
+    let mut earlier = None;
+    if stopped.is_none() {
+        if !run.risks.allow_ending_majority {
+            check_needed(context).await?;
         }
+        match running::look(&run.node, context).await? {
+            Some((here, survey)) => {
+                let work = run.decide(&here, || Ok(survey.clone()))?;
+                if run.dry_run {
+                    return run.show(&work, output);
+                }
+                earlier = Some(survey);
+            }
+            None => {
+                output.note("Note: the node of this host did not report its status, so it is stopped to read its data")
+            }
+        }
+    }
+    let mut halted = run.service.halt(stopped.is_none(), output)?;
+    let decided = halted.attempt(|| {
+        let here = stopped.map_or_else(|| run.node.inspect(None), Ok)?;
+        let work = run.decide(&here, || run.survey(&here, earlier))?;
+        run.show(&work, output)?;
+        Ok(work)
+    });
+    let decided = decided.await;
+    let work = match halted.check_signals().await.and(decided) {
+        Ok(work) => work,
+        Err(error) => return Err(halted.abandon(error)),
     };
-    context.output.step("recover", &done, || recovered(&done))?;
-    run.service.start("the cluster was recovered", context).await?;
+    if run.dry_run {
+        return halted.resume().map(|()| Exit::Done);
+    }
+    complete(work, &run.node, halted, context).await
+}
+
+async fn complete(work: Work, node: &Node, mut halted: Halted<'_>, context: &Context) -> anyhow::Result<Exit> {
+    let name = match work {
+        Work::Start(name) => name,
+        Work::TakeOver(plan) => match halted.attempt(|| node.recover(&plan)).await {
+            Ok(done) => {
+                context.output.step("recover", &done, || recovered(&done))?;
+                done.name
+            }
+            Err(error) if is_unmet(&error) => return Err(halted.abandon(error)),
+            // The data may be half changed.
+            Err(error) => {
+                return Err(error.context("the node is stopped; run this command again to complete the take-over"));
+            }
+        },
+    };
+    halted.start("the cluster was recovered", context).await?;
     let text = "the node leads. On each other host: sudo konsulctl recover rejoin -    # with a token from here";
-    context.output.step("ready", &done.name, || text.to_owned())?;
+    context.output.step("ready", &name, || text.to_owned())?;
     Ok(Exit::Done)
 }
 
 impl Run {
-    /// Decides which node continues. `here`: the data of the node on this host.
-    fn plan(&self, here: &StoppedNode) -> anyhow::Result<RecoverPlan> {
+    /// Prints the plan, and in a dry run the steps that would follow.
+    fn show(&self, work: &Work, output: Output) -> anyhow::Result<Exit> {
+        let start = &self.service.start_with;
+        let text = match work {
+            Work::TakeOver(plan) => {
+                output.step("plan", plan, || plan::in_words(plan))?;
+                format!("would make this node the only voter, after a copy of its data, and run: {start}")
+            }
+            Work::Start(name) => {
+                output.note(&format!("{name} is the only voter already"));
+                format!("would run: {start}")
+            }
+        };
+        if self.dry_run {
+            output.step("start", start, || text)?;
+        }
+        Ok(Exit::Done)
+    }
+
+    /// Asks the other members while this node is stopped. After an `earlier` survey, only those that answered are asked again.
+    fn survey(&self, here: &StoppedNode, earlier: Option<Survey>) -> anyhow::Result<Survey> {
+        let Some(mut survey) = earlier else { return self.node.survey(&here.members) };
+        let has_answered =
+            |member: &&ArchivedMember| survey.members.iter().any(|it| it.name == member.name && last_of(it).is_some());
+        let answered: Vec<ArchivedMember> = here.members.iter().filter(has_answered).cloned().collect();
+        let again = self.node.survey(&answered)?;
+        self.risks.check_again(&again)?;
+        survey.members.retain(|member| last_of(member).is_none());
+        survey.members.extend(again.members);
+        Ok(survey)
+    }
+
+    /// Decides whether this node continues. `here`: the node on this host. `ask`: returns the replies of the other members.
+    fn decide(&self, here: &StoppedNode, ask: impl FnOnce() -> anyhow::Result<Survey>) -> anyhow::Result<Work> {
+        let is_alone = matches!(here.members.as_slice(), [only] if only.id == here.node_id);
+        if here.epoch > 0 && is_alone && here.damage.is_none() && here.left_behind.is_none() {
+            self.check_cluster(&here.cluster_id)?;
+            return Ok(Work::Start(here.name.clone()));
+        }
         let mut all = vec![here.clone()];
         all.extend(self.node.read_all(&self.sources)?);
         let plan = plan::plan(all)?;
-        self.check(here, &plan)?;
-        Ok(plan)
-    }
-
-    /// Checks that the plan is about this node and the named cluster, and that the user has confirmed the loss of each lost voter.
-    fn check(&self, here: &StoppedNode, plan: &RecoverPlan) -> anyhow::Result<()> {
-        let (here, survivor) = (&here.name, &plan.survivor.name);
-        if here != survivor {
+        let (name, survivor) = (&here.name, &plan.survivor.name);
+        if name != survivor {
             return Err(unmet(format!(
-                "{survivor} has more of the log than {here}: run this on the host of {survivor}"
+                "{survivor} has more of the log than {name}: run this on the host of {survivor}"
             )));
         }
-        let Some(named) = self.cluster.as_ref().filter(|_| !self.dry_run) else { return Ok(()) };
-        if *named != plan.cluster_id {
-            return Err(unmet(format!("this is cluster {}, not {named}: nothing was changed", plan.cluster_id)));
+        self.check_cluster(&plan.cluster_id)?;
+        let survey = ask()?;
+        self.risks.check(here, &survey)?;
+        let plan = plan::with_replies(plan, &survey.members);
+        if !self.dry_run {
+            self.check_dead(&plan)?;
+            let is_read = |name: &str| plan.nodes.iter().any(|node| node.name == name);
+            self.risks.check_silent(&survey, |name| is_read(name) || self.dead.iter().any(|dead| dead == name))?;
         }
+        Ok(Work::TakeOver(Box::new(plan)))
+    }
+
+    fn check_cluster(&self, id: &str) -> anyhow::Result<()> {
+        match self.cluster.as_deref().filter(|named| !self.dry_run && *named != id) {
+            Some(named) => Err(unmet(format!("this is cluster {id}, not {named}: nothing was changed"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the user has confirmed the loss of each lost voter.
+    fn check_dead(&self, plan: &RecoverPlan) -> anyhow::Result<()> {
+        let survivor = &plan.survivor.name;
         let is_other =
             |name: &&String| plan.survivor.members.iter().any(|member| member.name == **name && name != &survivor);
         if let Some(name) = self.dead.iter().find(|name| !is_other(name)) {

@@ -1,22 +1,23 @@
-//! The service of the node on this host. It has to stop while a command reads or changes its data.
+//! The service of the node on this host. It has to stop while a command changes its data.
 
-use super::node::Node;
 use crate::{
     cmd::node::health,
     context::Context,
-    exit::{Exit, Stopped, is_unmet, unmet},
+    exit::{Exit, Stopped, unmet},
+    interrupt::Stop,
     output::Output,
 };
-use konsul_api::recover::StoppedNode;
 use std::{
     process::Command,
     time::{Duration, Instant},
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// Time that the node may take until it serves requests: it reads its log and elects itself, or joins.
 const START: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(200);
+/// Time for the runtime to deliver a signal that arrived while this program waited for a child process.
+const SIGNAL: Duration = Duration::from_millis(2);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Service {
@@ -28,15 +29,16 @@ pub(super) struct Service {
     pub(super) start_with: String,
 }
 
-/// A node that was stopped, and its data.
-pub(super) struct Halted {
-    pub(super) data: StoppedNode,
-    /// Whether it ran before.
+/// A node that does not run. From its stop on, Ctrl-C ends only the current step, so that the node can be started again.
+pub(super) struct Halted<'s> {
+    start_with: &'s str,
     was_running: bool,
+    signals: Stop,
+    output: Output,
 }
 
 /// Fails if a working member answers, which must neither stop nor be recovered.
-async fn check_needed(context: &Context) -> anyhow::Result<()> {
+pub(super) async fn check_needed(context: &Context) -> anyhow::Result<()> {
     match health(&context.client, "/health/ready").await {
         Ok(health) if health.ok => {
             Err(unmet("the node that answers is a working member of its cluster: nothing has to be recovered"))
@@ -46,59 +48,85 @@ async fn check_needed(context: &Context) -> anyhow::Result<()> {
 }
 
 impl Service {
-    /// Stops the node if it runs, and reads its data. A working member is refused.
-    pub(super) async fn halt(&self, node: &Node, context: &Context) -> anyhow::Result<Halted> {
-        let error = match node.inspect(None) {
-            Ok(data) => return Ok(Halted { data, was_running: false }),
-            Err(error) => error,
-        };
-        // The data of a running node cannot be read.
-        if !is_unmet(&error) {
+    /// Stops the node if it runs.
+    pub(super) fn halt(&self, is_running: bool, output: Output) -> anyhow::Result<Halted<'_>> {
+        let halted = Halted { start_with: &self.start_with, was_running: is_running, signals: Stop::listen()?, output };
+        if is_running && !run(&self.stop_with, output)? {
+            let error = unmet(format!("this command did not stop the node: {}", self.stop_with));
+            // An interrupted command may have stopped it nevertheless. If the node still runs, a failed start is harmless.
+            run(&self.start_with, output)?;
             return Err(error);
         }
-        check_needed(context).await?;
-        if !run(&self.stop_with, context.output)? {
-            return Err(error);
+        Ok(halted)
+    }
+}
+
+impl Halted<'_> {
+    /// Runs a step. Returns an error if this program was asked to end before it, or if that made it fail.
+    pub(super) async fn attempt<T>(&mut self, step: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
+        self.check_signals().await?;
+        let done = step();
+        if done.is_err() {
+            self.check_signals().await?;
         }
-        match node.inspect(None) {
-            Ok(data) => Ok(Halted { data, was_running: true }),
-            Err(error) => {
-                run(&self.start_with, context.output)?;
-                Err(error)
-            }
+        done
+    }
+
+    /// Returns an error if this program was asked to end.
+    pub(super) async fn check_signals(&mut self) -> anyhow::Result<()> {
+        match timeout(SIGNAL, self.signals.asked()).await {
+            Ok(()) => Err(Stopped::because(Exit::Interrupted, "interrupted")),
+            Err(_none) => Ok(()),
         }
     }
 
-    /// Starts a node again that was only stopped for a look at its data.
-    pub(super) fn resume(&self, halted: &Halted, output: Output) -> anyhow::Result<()> {
-        if halted.was_running && !run(&self.start_with, output)? {
+    /// Starts the node again if it ran before.
+    pub(super) fn resume(self) -> anyhow::Result<()> {
+        if self.was_running && !run(self.start_with, self.output)? {
             let text = format!("this command did not start the node again: {}", self.start_with);
             return Err(Stopped::because(Exit::Partial, text));
         }
         Ok(())
     }
 
+    /// Starts the node again after this error. Returns the error to report.
+    pub(super) fn abandon(self, error: anyhow::Error) -> anyhow::Error {
+        match self.resume() {
+            Ok(()) => error,
+            Err(not_started) => not_started.context(format!("{error:#}")),
+        }
+    }
+
     /// Starts the node, and waits until it serves requests. `done`: what has succeeded, for an error.
-    pub(super) async fn start(&self, done: &str, context: &Context) -> anyhow::Result<()> {
-        if !run(&self.start_with, context.output)? {
+    pub(super) async fn start(mut self, done: &str, context: &Context) -> anyhow::Result<()> {
+        if !run(self.start_with, self.output)? {
             let text = format!("{done}, but this command did not start the node: {}", self.start_with);
             return Err(Stopped::because(Exit::Partial, text));
         }
-        let _busy = context.output.busy("waiting until the node is ready".to_owned());
-        let end = Instant::now() + START;
-        loop {
-            // The socket may not have existed when this program started.
-            let why = match health(&context.client.again(), "/health/ready").await {
-                Ok(health) if health.ok => return Ok(()),
-                Ok(health) => health.reasons.join("; "),
-                Err(error) => format!("{error:#}"),
-            };
-            if Instant::now() >= end {
-                let text = format!("{done}, but the node is not ready after {START:?}: {why}");
-                return Err(Stopped::because(Exit::Partial, text));
+        let _busy = self.output.busy("waiting until the node is ready".to_owned());
+        tokio::select! {
+            () = self.signals.asked() => {
+                Err(Stopped::because(Exit::Interrupted, format!("interrupted; {done}, and the node is starting")))
             }
-            sleep(LOOK).await;
+            ready = Box::pin(until_ready(done, context)) => ready,
         }
+    }
+}
+
+async fn until_ready(done: &str, context: &Context) -> anyhow::Result<()> {
+    let end = Instant::now() + START;
+    loop {
+        // The socket may not have existed when this program started.
+        let why = match health(&context.client.again(), "/health/ready").await {
+            Ok(health) if health.ok => return Ok(()),
+            Ok(health) => health.reasons.join("; "),
+            Err(error) => format!("{error:#}"),
+        };
+        if Instant::now() >= end {
+            let text = format!("{done}, but the node is not ready after {START:?}: {why}");
+            return Err(Stopped::because(Exit::Partial, text));
+        }
+        sleep(LOOK).await;
     }
 }
 

@@ -42,6 +42,7 @@ pub use messages::{
     MembershipOp, MembershipRequest, NotCommitted, Standing,
 };
 pub use proposer::ProposeError;
+pub use reach::reach_at;
 pub use reads::{ReadError, ReadPermit};
 pub use replica::{Contact, MemberStatus, Peer, Role, Status, node_uuid};
 pub use server::PeerServer;

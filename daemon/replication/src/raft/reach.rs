@@ -2,7 +2,7 @@
 
 use super::messages::Request;
 use super::replica::Replica;
-use crate::peer::{CallError, LostReason, NotSentReason};
+use crate::peer::{CallError, LostReason, NotSentReason, PeerIdentity, Pool};
 use bytes::Bytes;
 use futures_util::future;
 use konsul_api::error::innermost;
@@ -22,6 +22,13 @@ pub(super) async fn reach(replica: &Replica) -> BTreeMap<u64, Result<(), String>
         (peer.id, answer.map(drop).map_err(|error| why_unreached(&error)))
     });
     future::join_all(asked).await.into_iter().collect()
+}
+
+/// Returns what the member at this address says about itself in a handshake. The caller needs no running consensus, and the member
+/// changes nothing.
+pub async fn reach_at(pool: &Pool, address: &str, limit: Duration) -> Result<PeerIdentity, CallError> {
+    let (peer, _report) = pool.call_at(address, Bytes::from(Request::Report.encode()), limit).await?;
+    Ok(peer)
 }
 
 /// Returns only the innermost cause, without the error number of the operating system. The users who read it know which node is meant.

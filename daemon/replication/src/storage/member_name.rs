@@ -1,5 +1,6 @@
-//! Reads the name under which the node of a data directory is a member, before the storage is opened.
+//! Reads the name and the identity under which the node of a data directory is a member, before the storage is opened.
 
+use super::identity::Identity;
 use super::log;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -7,11 +8,16 @@ use std::path::Path;
 /// Returns `None` if the node is not a member yet, or if this process cannot read its name. Another process may run a daemon with this
 /// directory meanwhile.
 pub fn member_name(data_dir: &Path) -> Option<String> {
+    member_identity(data_dir).map(|identity| identity.name)
+}
+
+/// Like [`member_name`], but returns the whole identity.
+pub fn member_identity(data_dir: &Path) -> Option<Identity> {
     let dir = data_dir.join("raft");
     let data = std::fs::metadata(dir.join("data.mdb")).ok()?;
     // Opening the environment creates a missing lock file. If that file belonged to another user, the daemon could not open it.
     if !dir.join("lock.mdb").exists() && data.uid() != rustix::process::geteuid().as_raw() {
         return None;
     }
-    log::identity_beside(&dir).map(|identity| identity.name)
+    log::identity_beside(&dir)
 }

@@ -37,7 +37,7 @@ pub use fence::Fence;
 pub use generation::distrust_after_memory_fault;
 pub use identity::Identity;
 pub use log::{LogReader, LogStore, Patience};
-pub use member_name::member_name;
+pub use member_name::{member_identity, member_name};
 pub use newer_version::needs_newer;
 pub use offline_recovery::{
     LookError, OfflineNode, leave_behind, left_behind, look, note_put_back, put_back, return_from_behind,

@@ -140,6 +140,13 @@ impl IdentityFiles {
         Ok(key)
     }
 
+    /// Uses the key to join with that these other files contain, if they contain one.
+    pub fn copy_joining_key(&self, from: &IdentityFiles) -> Result<(), IdentityError> {
+        let Some(key) = read(&from.joining())? else { return Ok(()) };
+        durable::create_dir_all(&self.dir).map_err(IdentityError::Write)?;
+        durable::write(&self.joining(), &key).map_err(IdentityError::Write)
+    }
+
     /// Deletes the key to join with, after this node became a member and stored its identity.
     pub fn remove_joining_key(&self) -> Result<(), IdentityError> {
         durable::remove(&self.joining()).map(drop).map_err(IdentityError::Write)

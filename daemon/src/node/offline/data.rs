@@ -1,12 +1,12 @@
 //! Inspects the data of a stopped node, and makes it the only voter of its cluster.
 
 use super::owner::work_as_owner;
-use super::{DAMAGED, FAILED, Found, PRECONDITION, failed, look, open_storage, rejoin, rename, restore, tell};
+use super::{DAMAGED, FAILED, Found, PRECONDITION, failed, look, open_storage, rejoin, rename, restore, survey, tell};
 use crate::backup;
 use crate::config::{Args, Config, Loaded, OfflineData};
 use crate::durable;
 use crate::raft_types::{LogId, NodeInfo};
-use crate::storage::{self, OfflineNode};
+use crate::storage::{self, Identity, OfflineNode};
 use crate::telemetry::chain;
 use konsul_api::recover::{LogPosition, RecoverAnswer, StoppedNode};
 use std::fs::{self, File};
@@ -22,7 +22,8 @@ pub(super) fn run(work: &OfflineData, args: &Args) -> ExitCode {
         }),
         OfflineData::Restore { file } => tell(configured(args).and_then(|config| restore::restore(&config, file))),
         OfflineData::Rename { name } => tell(configured(args).and_then(|config| rename::rename(&config, name))),
-        OfflineData::Rejoin => tell(configured(args).and_then(|config| rejoin::rejoin(&config))),
+        OfflineData::Survey => tell(configured(args).and_then(survey::survey)),
+        OfflineData::Rejoin => tell(configured(args).and_then(rejoin::rejoin)),
         OfflineData::Recover { node_id, term, index } => {
             let last = LogPosition { term: *term, index: *index };
             tell(configured(args).and_then(|config| recover(&config, *node_id, last)))
@@ -99,9 +100,8 @@ fn recover(config: &Config, node_id: u64, last: LogPosition) -> Found<RecoverAns
     };
     let epoch = identity.epoch + 1;
     let backup = back_up(dir, epoch)?;
-    let entry = surgery(config, epoch, info).map_err(|why| {
-        (FAILED, format!("{why}; a copy of the previous data is in {}: restore it, then try again", backup.display()))
-    })?;
+    let entry = surgery(config, Identity { epoch, former: false, ..identity.clone() }, info)
+        .map_err(|why| (FAILED, format!("{why}; a copy of the previous data is in {}", backup.display())))?;
     Ok(RecoverAnswer {
         name: identity.name,
         node_id,
@@ -114,14 +114,12 @@ fn recover(config: &Config, node_id: u64, last: LogPosition) -> Found<RecoverAns
 
 /// Copies the data into a subdirectory and flushes it, before anything changes.
 fn back_up(dir: &Path, epoch: u32) -> Found<PathBuf> {
-    let to = dir.join(format!("before-recovery-e{epoch}"));
-    if to.exists() {
-        let why = format!(
-            "nothing was changed, because {} exists from an earlier recovery. If that one failed, first restore raft/ \
-             and snap/ from there. Then move the directory away and try again",
-            to.display()
-        );
-        return Err((PRECONDITION, why));
+    // An interrupted recovery has left its copy. The node may have run since, so that one is neither used nor replaced.
+    let mut to = dir.join(format!("before-recovery-e{epoch}"));
+    let mut attempt = 1;
+    while to.exists() {
+        attempt += 1;
+        to = dir.join(format!("before-recovery-e{epoch}-{attempt}"));
     }
     // An interrupted copy must not look like a complete one.
     let part = to.with_extension("part");
@@ -173,10 +171,14 @@ fn copy(from: &Path, to: &Path, one: &dyn Fn(&Path, &Path) -> io::Result<()>) ->
     durable::sync_dir(to).map_err(io::Error::other)
 }
 
-fn surgery(config: &Config, epoch: u32, info: NodeInfo) -> Result<LogId, String> {
+/// Makes the node the only voter. `identity` has the new epoch.
+fn surgery(config: &Config, identity: Identity, info: NodeInfo) -> Result<LogId, String> {
     let mut storage = open_storage(config).map_err(|e| chain(&e))?;
     let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(|e| chain(&e))?;
     runtime.block_on(async {
+        let epoch = identity.epoch;
+        // The epoch is durable first. Otherwise a power cut could leave a node that leads alone, and that the old members do not refuse.
+        storage.become_member(identity).await.map_err(|e| chain(&e))?;
         let entry = storage.make_only_voter(epoch, info).await.map_err(|e| chain(&e))?;
         storage.close().await.map_err(|e| chain(&e))?;
         Ok(entry)

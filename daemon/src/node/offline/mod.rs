@@ -1,5 +1,5 @@
 //! Works on the files of a stopped node. The result is JSON on standard output, and the exit code names the outcome. This module
-//! does not depend on running nodes.
+//! starts no node; `survey` and `rejoin` ask the nodes of other hosts.
 //!
 //! konsulctl runs the daemon's program for this, because only the daemon can read a state: an archive is verified by restoring it,
 //! not by a second implementation of the format.
@@ -11,6 +11,7 @@ mod owner;
 mod rejoin;
 mod rename;
 mod restore;
+mod survey;
 mod units;
 
 use crate::config::{Args, Config, Offline};
@@ -23,6 +24,7 @@ use std::error::Error;
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
+use tokio::runtime::{Builder, Runtime};
 
 /// The operation failed, but the files are not at fault.
 const FAILED: u8 = 1;
@@ -77,6 +79,11 @@ fn look(dir: &Path) -> Found<OfflineNode> {
 fn open_storage(config: &Config) -> Result<Storage, OpenError> {
     let metrics = Metrics::new(&config.node.name, &config.http.datacenter);
     Storage::open(&config.storage(), Watches::new(), &metrics.storage)
+}
+
+/// Returns a runtime for requests to other hosts. It starts no thread before the first request, so the user can still be switched.
+fn network_runtime() -> Found<Runtime> {
+    Builder::new_current_thread().enable_all().build().map_err(|error| failed("start the runtime".to_owned(), &error))
 }
 
 fn failed(what: String, error: &(dyn Error + 'static)) -> (u8, String) {

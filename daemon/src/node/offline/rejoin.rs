@@ -1,37 +1,92 @@
-//! Lets a member that its cluster has left behind join it again at its next start. Its data is set aside then.
+//! Lets a member that its cluster has left behind join it again.
+//!
+//! The cluster admits the node while its data is still in place. The next start sets the data aside and repeats the request with the same
+//! key, as after a crash during a join.
 
 use super::owner::work_as_owner;
-use super::{FAILED, Found, PRECONDITION, look};
+use super::{FAILED, Found, PRECONDITION, look, network_runtime};
+use crate::clock::Clock;
+use crate::cluster::FoundingPromise;
+use crate::cluster::discovery::Discovery;
+use crate::cluster::entry::{self, JoinParameters, Newcomer};
+use crate::cluster::entry_requests::{self, EnterError};
+use crate::cluster::local;
 use crate::cluster::token::{Purpose, Token};
 use crate::config::Config;
-use crate::node::rejoin::keep_token;
+use crate::metrics::Metrics;
+use crate::node::build;
+use crate::node::rejoin::{self, admission_dir, keep_token};
 use crate::storage;
 use crate::telemetry::chain;
 use konsul_api::recover::RejoinAnswer;
 use std::io;
+use std::net::{SocketAddr, TcpListener, ToSocketAddrs as _};
 
 const WHY: &str = "an operator lets this node join again";
 
+fn refused(why: &str) -> (u8, String) {
+    (PRECONDITION, format!("{why}; nothing was changed"))
+}
+
 /// Reads the token from standard input. If this is interrupted, running it again completes it.
-pub(super) fn rejoin(config: &Config) -> Found<RejoinAnswer> {
-    let dir = &config.storage.data_dir;
+pub(super) fn rejoin(config: Config) -> Found<RejoinAnswer> {
     let text = io::read_to_string(io::stdin()).map_err(|error| (FAILED, format!("read the token: {error}")))?;
     let token = Token::parse(&text).map_err(|error| (PRECONDITION, chain(&error)))?;
-    let refused = |why: &str| (PRECONDITION, format!("{why}; nothing was changed"));
     if !matches!(token.purpose(), Purpose::Join { .. }) {
         return Err(refused("this token is not for members: create one with `konsulctl cluster generate-token`"));
     }
     if !config.cluster.peers.is_empty() || config.tls.files.is_some() {
         return Err(refused("this node has static peers or certificate files, so it cannot join with a token"));
     }
+    let config = config.of_entered();
+    let dir = &config.storage.data_dir;
+    let me = build::newcomer(&config);
+    let listen = local::listener(me.listen, &build::info(&config).rpc);
+    if config.discovery.is_off() && token.contacts().iter().all(|contact| is_own(contact, listen)) {
+        return Err(refused(
+            "the token names no host other than this one: use it on the hosts that join this one, or create a token on a \
+             member of the cluster that this host is to join",
+        ));
+    }
+    // The leader connects to this port before it admits the node. Possibly only root can open it.
+    let port = TcpListener::bind(listen);
     work_as_owner(dir, Some(&config.storage.state_dir))?;
-    // Also shows that the node does not run.
-    let left = look(dir)?;
+    // After an earlier attempt, the data may be set aside already.
+    let is_joining = storage::member_identity(dir).is_none() && matches!(rejoin::token(dir), Ok(Some(_)));
+    if !is_joining {
+        // Also shows that the node does not run.
+        look(dir)?;
+    }
+    let _port = port.map_err(|error| {
+        refused(&format!("listen on {listen}: {error}; run `systemctl stop konsul.service 'konsul-*.socket'` first"))
+    })?;
+    ask_for_admission(&config, &Newcomer { listen, data_dir: admission_dir(dir), ..me }, &token)?;
     let written = keep_token(dir, &token)
         .and_then(|()| storage::set_aside_later(dir, WHY))
         // Last, because the node does not start before.
         .and_then(|()| storage::return_from_behind(dir));
     written.map_err(|error| (FAILED, chain(&error)))?;
-    let name = left.identity.map_or_else(|| config.node.name.clone(), |identity| identity.name);
-    Ok(RejoinAnswer { name, data_dir: dir.display().to_string() })
+    Ok(RejoinAnswer { name: config.node.name.clone(), data_dir: dir.display().to_string() })
+}
+
+/// Returns whether this contact point is the port of this node. Names are resolved without a thread, because the user is switched later.
+fn is_own(contact: &str, listen: SocketAddr) -> bool {
+    contact.to_socket_addrs().is_ok_and(|mut addresses| addresses.any(|address| local::is_own(address, listen)))
+}
+
+/// Returns when another host has accepted the token. A final refusal is returned at once.
+fn ask_for_admission(config: &Config, me: &Newcomer, token: &Token) -> Found<()> {
+    let clock = Clock::start();
+    let metrics = Metrics::new(&config.node.name, &config.http.datacenter);
+    let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
+    let (lobby, _requests) = entry_requests::lobby();
+    let promise = FoundingPromise::new(clock);
+    let way = JoinParameters { token, via: &[], discovery: &discovery, lobby: &lobby, promise: &promise, wished: true };
+    match network_runtime()?.block_on(Box::pin(entry::by_token(me, way, || clock.wall().as_millis()))) {
+        Ok(_entry) => Ok(()),
+        Err(EnterError::Refused { why } | EnterError::Unreachable { why }) => Err(refused(&why)),
+        Err(error @ (EnterError::Failed { .. } | EnterError::Busy { .. } | EnterError::Stopping)) => {
+            Err((FAILED, format!("{error}; the data of this node is unchanged")))
+        }
+    }
 }

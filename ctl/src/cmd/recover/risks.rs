@@ -1,0 +1,228 @@
+//! Decides whether the replies of the other members allow a take-over: a pure rule.
+//!
+//! Two take-overs at the same time exclude each other without a lock. Each stops its own node, and only then asks the other one for the last
+//! time. So at least one of them finds a member that does not answer, and refuses.
+
+use crate::exit::unmet;
+use konsul_api::{
+    number::majority,
+    recover::{AskedMember, LogPosition, MemberReply, StoppedNode, Survey},
+};
+
+/// The risks that the user accepts.
+#[derive(Debug, Default, clap::Args)]
+#[command(next_help_heading = "Overrides")]
+pub(super) struct Risks {
+    /// Continue although a majority of the voters answers. They stop for good
+    #[arg(long)]
+    pub(super) allow_ending_majority: bool,
+    /// Continue although another member has newer writes. They are lost
+    #[arg(long)]
+    allow_lost_writes: bool,
+    /// Continue although another host has taken over, or may be doing so. Both accept writes, and neither notices the other
+    #[arg(long)]
+    allow_two_clusters: bool,
+    /// Continue although this host lacks the sealing key. The cluster cannot admit hosts or renew certificates without it
+    #[arg(long)]
+    allow_missing_sealing_key: bool,
+}
+
+/// Returns the names of the members whose reply meets the condition, or `None` if there is no such member.
+fn names(survey: &Survey, is_meant: impl Fn(&AskedMember) -> bool) -> Option<String> {
+    let names: Vec<&str> = survey.members.iter().filter(|it| is_meant(it)).map(|it| it.name.as_str()).collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+/// Returns the end of the log of a member that answers.
+pub(super) fn last_of(member: &AskedMember) -> Option<LogPosition> {
+    if let MemberReply::Runs(last) = member.reply { Some(last) } else { None }
+}
+
+fn working_majority(here: &StoppedNode, survey: &Survey) -> Option<String> {
+    let answers = |member: &AskedMember| member.voter && last_of(member).is_some();
+    let others = names(survey, answers)?;
+    let voters = here.members.iter().filter(|member| member.voter).count();
+    let votes = here.members.iter().any(|member| member.id == here.node_id && member.voter);
+    let available = survey.members.iter().filter(|member| answers(member)).count() + usize::from(votes);
+    (available >= majority(voters)).then(|| {
+        format!(
+            "{available} of {voters} voters are available, and a take-over would stop {others} for good: let the node of \
+             this host run, and no write is lost"
+        )
+    })
+}
+
+fn newer_writes(here: &StoppedNode, survey: &Survey) -> Option<String> {
+    if let Some(names) = names(survey, |member| member.reply == MemberReply::Removed) {
+        return Some(format!(
+            "according to {names}, the cluster has removed {} and continued without it: run this on a member",
+            here.name
+        ));
+    }
+    let (last, name) = survey.members.iter().filter_map(|member| Some((last_of(member)?, &member.name))).max()?;
+    (last > here.last).then(|| {
+        format!(
+            "{name} has newer writes, up to index {} of term {}, and {} only up to index {} of term {}: run this on {name}",
+            last.index, last.term, here.name, here.last.index, here.last.term
+        )
+    })
+}
+
+fn finished_take_over(survey: &Survey) -> Option<String> {
+    let names = names(survey, |member| member.reply == MemberReply::NewerEpoch)?;
+    Some(format!(
+        "the cluster was recovered already, and continues on {names}: create a token there, and run `konsulctl recover \
+         rejoin -` here"
+    ))
+}
+
+fn missing_key(here: &StoppedNode, survey: &Survey) -> Option<String> {
+    survey.lacks_sealing_key.then(|| {
+        format!(
+            "{} lacks the sealing key, so it could neither admit hosts nor renew certificates: run this on another \
+             member, or copy secrets/sealing.key from the data directory of one",
+            here.name
+        )
+    })
+}
+
+/// Returns an error with all reasons, each with the option that overrides it.
+fn refuse(reasons: impl IntoIterator<Item = (Option<String>, &'static str)>) -> anyhow::Result<()> {
+    let lines = reasons.into_iter().filter_map(|(why, option)| Some(format!("\n- {} (override: {option})", why?)));
+    let lines: String = lines.collect();
+    if lines.is_empty() { Ok(()) } else { Err(unmet(format!("no take-over; nothing was changed{lines}"))) }
+}
+
+impl Risks {
+    /// Checks the replies. `here`: the node of this host.
+    pub(super) fn check(&self, here: &StoppedNode, survey: &Survey) -> anyhow::Result<()> {
+        let majority = working_majority(here, survey).filter(|_| !self.allow_ending_majority);
+        let recovered = finished_take_over(survey).filter(|_| !self.allow_two_clusters);
+        // The advice to run the command on another host would be wrong while a cluster works.
+        let is_needed = majority.is_none() && recovered.is_none();
+        refuse([
+            (majority, "--allow-ending-majority"),
+            (recovered, "--allow-two-clusters"),
+            (newer_writes(here, survey).filter(|_| is_needed && !self.allow_lost_writes), "--allow-lost-writes"),
+            (
+                missing_key(here, survey).filter(|_| is_needed && !self.allow_missing_sealing_key),
+                "--allow-missing-sealing-key",
+            ),
+        ])
+    }
+
+    /// Checks that the members that answered before this node was stopped still answer. `again`: their second replies.
+    pub(super) fn check_again(&self, again: &Survey) -> anyhow::Result<()> {
+        let is_gone =
+            |member: &AskedMember| matches!(member.reply, MemberReply::Silent(_) | MemberReply::Unreachable(_));
+        let why = names(again, is_gone).filter(|_| !self.allow_two_clusters).map(|names| {
+            format!("{names} stopped answering just now, so another take-over may have begun there: run this on one host only")
+        });
+        refuse([(why, "--allow-two-clusters")])
+    }
+
+    /// Checks that no member is stopped on a host that is up, because a take-over looks like that. `is_known`: whether the user has
+    /// accounted for the member with this name.
+    pub(super) fn check_silent(&self, survey: &Survey, is_known: impl Fn(&str) -> bool) -> anyhow::Result<()> {
+        let why = survey.members.iter().find_map(|AskedMember { name, reply, .. }| match reply {
+            MemberReply::Silent(why) if !is_known(name) && !self.allow_two_clusters => Some(format!(
+                "{name} does not answer ({why}), but its host may be up, with newer writes or another take-over: start \
+                 its node, or make sure that it is off and stays off, then add --dead {name}"
+            )),
+            _no_objection => None,
+        });
+        refuse([(why, "--allow-two-clusters")])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use MemberReply::{NewerEpoch, OlderEpoch, Removed, Runs, Silent, Unreachable};
+    use konsul_api::archive::ArchivedMember;
+
+    fn at(term: u64, index: u64) -> MemberReply {
+        Runs(LogPosition { term, index })
+    }
+
+    fn off() -> MemberReply {
+        Unreachable("no route to host".to_owned())
+    }
+
+    /// Returns the refusal for the member with this id, whose log ends at index 100 of term 3. n1 to n3 vote, n4 and n5 do not. Members
+    /// without a reply are off.
+    fn refusal(id: u64, replies: &[(u64, MemberReply)], lacks_sealing_key: bool, risks: &Risks) -> Option<String> {
+        let member = |id: u64| ArchivedMember { id, name: format!("n{id}"), rpc: String::new(), voter: id <= 3 };
+        let here = StoppedNode {
+            data_dir: String::new(),
+            name: format!("n{id}"),
+            node_id: id,
+            cluster_id: String::new(),
+            epoch: 0,
+            term: 3,
+            last: LogPosition { term: 3, index: 100 },
+            committed: 100,
+            snapshot: 0,
+            members: (1..=5).map(member).collect(),
+            damage: None,
+            left_behind: None,
+        };
+        let asked = |ArchivedMember { id, name, voter, .. }| {
+            let reply = replies.iter().find(|(of, _)| *of == id).map_or_else(off, |(_, reply)| reply.clone());
+            AskedMember { name, voter, reply }
+        };
+        let members = (1..=5).filter(|other| *other != id).map(member).map(asked).collect();
+        let survey = Survey {
+            data_dir: String::new(),
+            cluster_id: String::new(),
+            node_id: id,
+            epoch: 0,
+            lacks_sealing_key,
+            members,
+        };
+        let checked = risks.check(&here, &survey).and_then(|()| risks.check_silent(&survey, |_| false));
+        checked.err().map(|error| error.to_string())
+    }
+
+    #[test]
+    fn each_refusal_names_the_host_and_only_its_own_option_overrides_it() {
+        let options = [
+            ("--allow-ending-majority", Risks { allow_ending_majority: true, ..Risks::default() }),
+            ("--allow-lost-writes", Risks { allow_lost_writes: true, ..Risks::default() }),
+            ("--allow-two-clusters", Risks { allow_two_clusters: true, ..Risks::default() }),
+            ("--allow-missing-sealing-key", Risks { allow_missing_sealing_key: true, ..Risks::default() }),
+        ];
+        let table = [
+            (4, vec![(1, at(3, 100)), (3, at(3, 90))], false, "stop n1, n3 for good", "--allow-ending-majority"),
+            (1, vec![(2, at(3, 90))], false, "2 of 3 voters", "--allow-ending-majority"),
+            (4, vec![(1, at(3, 101)), (5, at(3, 102))], false, "run this on n5", "--allow-lost-writes"),
+            (4, vec![(5, at(4, 50))], false, "run this on n5", "--allow-lost-writes"),
+            (4, vec![(5, Removed)], false, "according to n5", "--allow-lost-writes"),
+            (4, vec![(5, NewerEpoch)], false, "continues on n5", "--allow-two-clusters"),
+            (4, vec![(5, Silent("refused".to_owned()))], false, "--dead n5", "--allow-two-clusters"),
+            (4, vec![], true, "n4 lacks the sealing key", "--allow-missing-sealing-key"),
+        ];
+        for (id, replies, lacks_key, words, option) in table {
+            let why = refusal(id, &replies, lacks_key, &Risks::default()).expect(words);
+            assert!(why.contains(words) && why.contains(option), "{why}");
+            for (given, risks) in &options {
+                assert_eq!(refusal(id, &replies, lacks_key, risks).is_none(), *given == option, "{given} after: {why}");
+            }
+        }
+    }
+
+    #[test]
+    fn members_that_are_off_behind_or_too_few_do_not_prevent_a_take_over() {
+        let table = [
+            (4, vec![]),
+            (4, vec![(5, at(3, 100))]),
+            (4, vec![(5, at(2, 900))]),
+            (4, vec![(1, at(3, 100)), (5, at(3, 99))]),
+            (1, vec![(4, at(3, 100)), (5, at(3, 100))]),
+            (4, vec![(1, OlderEpoch), (2, OlderEpoch)]),
+        ];
+        for (id, replies) in table {
+            assert_eq!(refusal(id, &replies, false, &Risks::default()), None, "n{id} with {replies:?}");
+        }
+    }
+}

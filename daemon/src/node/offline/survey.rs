@@ -1,0 +1,118 @@
+//! Asks the other members before a recovery, in the name of this node, whether it runs or not.
+//!
+//! The handshake between members has all the facts: the epoch of the other node, and the end of its log.
+
+use super::owner::work_as_owner;
+use super::{FAILED, Found, PRECONDITION, failed, network_runtime};
+use crate::cluster::entry::sealing_keys;
+use crate::cluster::identity::IdentityFiles;
+use crate::config::Config;
+use crate::metrics::PeerMetrics;
+use crate::node::build;
+use crate::peer::{CallError, ConnectError, HandshakeError, LocalIdentity, NotSentReason, Pool, RefusedCode};
+use crate::raft::reach_at;
+use crate::storage::{self, Identity};
+use crate::telemetry::chain;
+use futures_util::future::join_all;
+use konsul_api::archive::ArchivedMember;
+use konsul_api::error::innermost;
+use konsul_api::recover::{AskedMember, LogPosition, MemberReply, Survey};
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+/// Time limit for a member whose host accepts the connection. A host that is off costs one second.
+const ANSWER: Duration = Duration::from_secs(6);
+/// The places of a sealing key that systemd passes to the service, but not to this process.
+const CREDENTIALS: [&str; 3] = [
+    "/etc/credstore/sealing-key",
+    "/etc/credstore.encrypted/sealing-key",
+    "/run/credentials/konsul.service/sealing-key",
+];
+
+/// Reads the members from standard input.
+pub(super) fn survey(config: Config) -> Found<Survey> {
+    let members: Vec<ArchivedMember> =
+        serde_json::from_reader(io::stdin()).map_err(|error| (FAILED, format!("read the members: {error}")))?;
+    let dir = config.storage.data_dir.clone();
+    let may_be_entered = config.cluster.peers.is_empty() && config.tls.files.is_none();
+    let is_entered = may_be_entered && matches!(IdentityFiles::in_data_dir(&dir).load(), Ok(Some(_)));
+    let config = if is_entered { config.of_entered() } else { config };
+    let runtime = network_runtime()?;
+    let _entered = runtime.enter();
+    // Possibly only root can read these files.
+    let transport = build::transport(&config, true);
+    let lacks_sealing_key = is_entered && !has_sealing_key(&config)?;
+    drop(work_as_owner(&dir, None));
+    let Some(Identity { cluster_id, node_id, name, epoch, .. }) = storage::member_identity(&dir) else {
+        let why = format!("{} does not belong to a member of a cluster; nothing was changed", dir.display());
+        return Err((PRECONDITION, why));
+    };
+    let local = LocalIdentity { cluster_id: Some(cluster_id), node_id, name, epoch };
+    let pool = transport.map(|transport| Pool::new(transport, local, PeerMetrics::default(), runtime.handle()));
+    let pool = pool.as_ref();
+    let asked = members.into_iter().filter(|member| member.id != node_id).map(|member| async move {
+        let reply = match pool {
+            Ok(pool) => ask(pool, &member.rpc).await,
+            Err(error) => MemberReply::Silent(format!("read the certificates of this node: {}", chain(error))),
+        };
+        AskedMember { name: member.name, voter: member.voter, reply }
+    });
+    let members = runtime.block_on(join_all(asked));
+    let cluster_id = uuid::Uuid::from_bytes(cluster_id).to_string();
+    Ok(Survey { data_dir: dir.display().to_string(), cluster_id, node_id, epoch, lacks_sealing_key, members })
+}
+
+fn has_sealing_key(config: &Config) -> Found<bool> {
+    let file = config.cluster.sealing_key_file.as_deref();
+    // The credentials of a service exist only while it runs.
+    let is_credential = file.is_some_and(|file| file.starts_with("/run/credentials"));
+    if is_credential || CREDENTIALS.iter().any(|path| Path::new(path).exists()) {
+        return Ok(true);
+    }
+    if let Some(file) = file {
+        return Ok(file.exists());
+    }
+    let keys = sealing_keys(&config.storage.data_dir, None);
+    Ok(keys.map_err(|error| failed("look for the sealing key".to_owned(), &error))?.newest().is_some())
+}
+
+async fn ask(pool: &Pool, address: &str) -> MemberReply {
+    let disk = match reach_at(pool, address, ANSWER).await {
+        Ok(peer) => peer.greeting.disk,
+        Err(error) => return reply_in(&error),
+    };
+    let Some(disk) = disk else { return MemberReply::Silent("it does not report the end of its log".to_owned()) };
+    let term = disk.last.map_or(0, |last| last.committed_leader_id().term);
+    MemberReply::Runs(LogPosition { term, index: disk.last.map_or(0, |last| last.index) })
+}
+
+/// Returns what a failed request shows about the member.
+fn reply_in(error: &CallError) -> MemberReply {
+    let why = innermost(error);
+    let CallError::NotSent { reason: NotSentReason::Connect(cause), .. } = error else {
+        return MemberReply::Silent(why);
+    };
+    match cause.as_ref() {
+        ConnectError::Handshake { source: HandshakeError::Refused { code, .. }, .. } => match code {
+            RefusedCode::Epoch => MemberReply::NewerEpoch,
+            RefusedCode::LeftBehind => MemberReply::OlderEpoch,
+            RefusedCode::Retired => MemberReply::Removed,
+            _not_this_member => MemberReply::Silent(why),
+        },
+        ConnectError::Connect { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused => {
+            MemberReply::Silent(why)
+        }
+        ConnectError::Connect { .. }
+        | ConnectError::ConnectTimedOut { .. }
+        | ConnectError::Lookup { .. }
+        | ConnectError::NoAddress { .. } => MemberReply::Unreachable(why),
+        ConnectError::Handshake { .. }
+        | ConnectError::HandshakeTimedOut { .. }
+        | ConnectError::Tls { .. }
+        | ConnectError::PutBack { .. }
+        | ConnectError::Yourself { .. }
+        | ConnectError::NotMember
+        | ConnectError::Stopping => MemberReply::Silent(why),
+    }
+}

@@ -1,0 +1,209 @@
+//! Mistakes with `konsulctl recover run` and `recover rejoin`. Each is refused with the next step, or ends right.
+
+use crate::support::ctl::konsulctl as program;
+use crate::support::wait::so;
+use crate::support::{Cluster, Node, Options, ask, entered, konsulctl, wait_until};
+use rustix::process::{Pid, Signal, kill_process};
+use std::fs;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+const REFUSED: i32 = 3;
+const INTERRUPTED: i32 = 130;
+
+/// What a command asks of the service manager, which this test plays.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Stop,
+    Start,
+}
+
+/// A running `konsulctl recover`. It waits at each step until the test has performed it.
+struct Recover<'n> {
+    node: &'n Node,
+    child: Child,
+}
+
+/// The file that exists while the command waits for this step.
+fn request(node: &Node, step: Step) -> PathBuf {
+    node.config.with_extension(format!("{step:?}"))
+}
+
+impl<'n> Recover<'n> {
+    fn on(node: &'n Node, line: &str) -> Recover<'n> {
+        let waits = |step| format!(": >{0:?}; while [ -e {0:?} ]; do sleep 0.05; done", request(node, step));
+        let mut command = Command::new(program());
+        command.env("KONSUL_HTTP_ADDR", format!("http://{}", node.http)).arg("recover").args(line.split(' '));
+        command.arg("--config").arg(&node.config).args(["--stop", &waits(Step::Stop), "--start", &waits(Step::Start)]);
+        let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        Recover { node, child }
+    }
+
+    /// Waits for the next step. `None`: the command has ended.
+    fn next_step(&mut self) -> Option<Step> {
+        wait_until("the next step of the command", || {
+            let step = [Step::Stop, Step::Start].into_iter().find(|step| request(self.node, *step).exists());
+            so(step.is_some() || self.child.try_wait().unwrap().is_some(), "it runs").map(|()| step)
+        })
+    }
+
+    fn perform(&self, step: Step) {
+        match (step, self.node.is_running()) {
+            (Step::Stop, true) => self.node.terminate(),
+            (Step::Start, false) => self.node.start(),
+            (Step::Stop, false) | (Step::Start, true) => {}
+        }
+        fs::remove_file(request(self.node, step)).unwrap();
+    }
+
+    /// Performs the remaining steps, and checks the exit code and the output. Returns these steps.
+    #[track_caller]
+    fn ends(mut self, code: i32, words: &str) -> Vec<Step> {
+        let mut steps = Vec::new();
+        while let Some(step) = self.next_step() {
+            self.perform(step);
+            steps.push(step);
+        }
+        let output = self.child.wait_with_output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(output.status.code() == Some(code) && text.contains(words), "{}, not {words:?}: {text}", output.status);
+        steps
+    }
+
+    /// Kills the command when it has changed the data, before the node starts.
+    fn is_killed_before_the_start(mut self) {
+        while self.next_step() == Some(Step::Stop) {
+            self.perform(Step::Stop);
+        }
+        self.child.kill().unwrap();
+        let removed = fs::remove_file(request(self.node, Step::Start));
+        let output = self.child.wait_with_output().unwrap();
+        assert!(removed.is_ok(), "{}", String::from_utf8_lossy(&output.stderr));
+    }
+}
+
+/// Checks that the command is refused with these words, and neither stops nor starts the node.
+#[track_caller]
+fn is_refused(node: &Node, line: &str, words: &str) {
+    assert_eq!(Recover::on(node, line).ends(REFUSED, words), [], "recover {line} on {}", node.name);
+}
+
+fn wait_for(node: &Node, path: &str, words: &str) {
+    wait_until(&format!("{path} on {} has {words:?}", node.name), || {
+        let reply = node.get(path).map_err(|error| error.to_string())?;
+        so(reply.status == 200 && reply.text().contains(words), reply.to_string())
+    });
+}
+
+/// Waits until the node serves as a member, and knows that it has no leader.
+fn wait_leaderless(node: &Node) {
+    wait_until(&format!("{} has no leader", node.name), || {
+        let status = node.status()?;
+        so(!status.members.is_empty() && status.leader.is_none(), format!("{status:?}"))
+    });
+}
+
+/// Starts the voters n1 to n3, and the learners n4 and n5. A service is registered on n5.
+fn two_sites() -> Cluster {
+    let cluster = entered(Options { nodes: 3, spare: 2, ..Options::default() });
+    for learner in &cluster.spare {
+        learner.start();
+        learner.wait_waiting();
+        let token = konsulctl::done(&cluster.nodes[0], "cluster generate-token --role learner");
+        konsulctl::done(learner, &format!("cluster join {token}"));
+        wait_until("the learner has the sealing key", || {
+            so(learner.data_dir.join("secrets/sealing.key").exists(), "no")
+        });
+    }
+    wait_until("n5 registers a service", || {
+        let reply = ask(&cluster.spare[1], "", "PUT /v1/agent/service/register", r#"{"Name":"web","Port":80}"#);
+        so(reply.status == 200, reply.to_string())
+    });
+    cluster
+}
+
+#[test]
+fn mistakes_in_a_take_over_are_refused_or_end_right() {
+    let cluster = two_sites();
+    let ([n1, ..], [n4, n5]) = (cluster.nodes.as_slice(), cluster.spare.as_slice()) else { panic!("two sites") };
+    let run = format!("run --dead n1 --dead n2 --dead n3 --cluster {}", n1.status().unwrap().cluster_id);
+
+    // While the first site works.
+    n5.terminate();
+    assert!(n1.client().put("late", "", b"kept").unwrap().is_true());
+    wait_for(n4, "/v1/kv/late?raw&stale", "kept");
+    is_refused(n5, &run, "would stop n1, n2, n3 for good");
+
+    cluster.nodes.iter().for_each(Node::kill9);
+    wait_leaderless(n4);
+    is_refused(n4, &run, "then add --dead n5");
+    n5.start();
+    wait_leaderless(n5);
+    is_refused(n5, &run, "run this on n4");
+    let (key, elsewhere) = (n4.data_dir.join("secrets/sealing.key"), cluster.dir.join("sealing.key"));
+    fs::rename(&key, &elsewhere).unwrap();
+    is_refused(n4, &run, "n4 lacks the sealing key");
+    fs::rename(&elsewhere, &key).unwrap();
+    assert_eq!(Recover::on(n4, "run --dry-run").ends(0, "n3 could not be asked"), []);
+
+    on_two_hosts_at_once(n4, n5, &run);
+    interrupted_at_each_step(n4, n5, &run);
+    is_refused(n4, &run, "nothing has to be recovered");
+    is_refused(n5, &run, "continues on n4");
+    rejoins(n4, n1, n5);
+    wait_for(n5, "/v1/kv/late?raw", "kept");
+    wait_for(n4, "/v1/health/service/web?passing", "n5");
+}
+
+fn on_two_hosts_at_once(n4: &Node, n5: &Node, run: &str) {
+    let mut both = [Recover::on(n4, run), Recover::on(n5, &format!("{run} --allow-lost-writes"))];
+    both.iter_mut().for_each(|one| assert_eq!(one.next_step(), Some(Step::Stop)));
+    n5.terminate();
+    both.iter().for_each(|one| one.perform(Step::Stop));
+    both.iter_mut().for_each(|one| assert_eq!(one.next_step(), Some(Step::Start)));
+    for one in both {
+        one.ends(REFUSED, "another take-over may have begun");
+    }
+    wait_leaderless(n4);
+    wait_leaderless(n5);
+}
+
+fn interrupted_at_each_step(n4: &Node, n5: &Node, run: &str) {
+    n5.terminate();
+    let run = format!("{run} --dead n5");
+    let mut first = Recover::on(n4, &run);
+    assert_eq!(first.next_step(), Some(Step::Stop));
+    kill_process(Pid::from_child(&first.child), Signal::INT).unwrap();
+    assert_eq!(first.ends(INTERRUPTED, "interrupted"), [Step::Stop, Step::Start]);
+    wait_leaderless(n4);
+    // A run that is killed after its copy leaves this directory.
+    fs::create_dir(n4.data_dir.join("before-recovery-e1")).unwrap();
+    Recover::on(n4, &run).is_killed_before_the_start();
+    assert_eq!(Recover::on(n4, &run).ends(0, "the node leads"), [Step::Start]);
+}
+
+fn rejoins(survivor: &Node, n1: &Node, n5: &Node) {
+    let rejoin = || format!("rejoin {}", konsulctl::done(survivor, "cluster generate-token --role learner"));
+    let is_marked = |node: &Node| node.data_dir.join("SET_ASIDE").exists();
+    let for_one_host = rejoin();
+    survivor.terminate();
+    is_refused(survivor, &for_one_host, "names no host other than this one");
+    assert!(!is_marked(survivor));
+    survivor.start();
+    wait_for(survivor, "/v1/kv/late?raw", "kept");
+
+    // Interrupted before the data is set aside, and after it.
+    Recover::on(n1, &for_one_host).is_killed_before_the_start();
+    survivor.terminate();
+    n1.start();
+    n1.wait_log(&["moved aside"]);
+    n1.wait_log(&["joining with a token"]);
+    n1.kill9();
+    survivor.start();
+    wait_for(survivor, "/v1/kv/late?raw", "kept");
+    Recover::on(n1, &for_one_host).ends(0, "n1 is a member again");
+
+    is_refused(n5, &for_one_host, "already used");
+    assert!(!is_marked(n5));
+    Recover::on(n5, &rejoin()).ends(0, "n5 is a member again");
+}
