@@ -71,8 +71,9 @@ pub(crate) enum Recover {
     },
     /// Make the stopped node on this host, which a plan has chosen, the only voter of the cluster
     #[command(
-        after_help = "Unlike `recover run`, this asks no other member. The data is copied first. The cluster keeps its identity and gets a new epoch: nodes that come \
-                      back with old data are refused and stop. They rejoin with empty data directories.\n\n\
+        after_help = "Unlike `recover run`, this asks no other member. The data is copied first. The cluster keeps \
+                      its identity and gets a new epoch: nodes that come back with old data are refused and stop. They \
+                      rejoin with empty data directories.\n\n\
                       Make sure that the other nodes are off, or that clients cannot reach them. Otherwise a majority \
                       of them that returns without contact to the survivor continues as a second cluster.\n\n\
                       Examples:\n  konsulctl recover apply --plan plan.json --dry-run\n  \

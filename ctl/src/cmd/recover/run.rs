@@ -35,7 +35,7 @@ pub(crate) struct Run {
     cluster: Option<String>,
     #[command(flatten)]
     service: Service,
-    /// Print which node would continue and what would be lost, and change nothing.
+    /// Print which node would continue and what would be lost, and change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
