@@ -25,10 +25,8 @@ debian() (
 )
 
 # Prints the path of a Debian root file system of suite $1. It is created once in target/, and again if the list of packages has changed.
-root_of() (
-  dir=$REPO/target/hosts/$1
-  # Several files of tests may begin at the same time.
-  mkdir -p "$dir" && exec 9>"$dir.lock" && flock 9 || return
+root_of() {
+  local dir=$REPO/target/hosts/$1
   if [[ $(cat "$dir/.made" 2>/dev/null) != "$ROOT_PACKAGES" ]]; then
     # The download is repeated once, because the network may fail.
     debian "$1" "$dir" || debian "$1" "$dir" || return
@@ -41,7 +39,7 @@ root_of() (
     echo "$ROOT_PACKAGES" >"$dir/.made"
   fi
   echo "$dir"
-)
+}
 
 # Prints the version of the packages of this source tree.
 own_version() { sed --quiet '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"/\1/p' "$REPO/Cargo.toml" | sed 's/-/~/'; }

@@ -35,7 +35,6 @@ declare -A NEEDS=(
   [release]="$PACKS bats jq ip python3 curl gpg zstd apt-ftparchive createrepo_c dnf cmark-gfm mandoc update-ca-certificates umoci"
 )
 NEEDS[cluster]=${NEEDS[faults]}
-NEEDS[deploy]=${NEEDS[hosts]}
 # The Debian packages of the programs that have another name.
 declare -A PACKAGE_OF=(
   [amtool]=prometheus-alertmanager
@@ -203,8 +202,7 @@ step_clients() {
   daemon/tests/clients/run &&
     daemon/tests/clients/run --agent consul_cli haproxy npm_consul
 }
-# on_hosts FILE...: runs these tests of the packages.
-on_hosts() {
+step_hosts() {
   [[ $EUID -eq 0 ]] || skip "needs root"
   grep --quiet overlay /proc/filesystems || skip "no overlay file systems here"
   unshare --net true 2>/dev/null || skip "no network namespaces here"
@@ -212,7 +210,5 @@ on_hosts() {
     export PACKAGES=$PWD/target/package/test
     grep --quiet '^package *ok ' "$SUMMARY" || scripts/package --profile test || return
   fi
-  bats --timing "$@"
+  bats --timing packaging/tests/{hosts,packages,agents,beside,ansible,image}.bats
 }
-step_hosts() { on_hosts packaging/tests/{hosts,packages,agents,beside}.bats; }
-step_deploy() { on_hosts packaging/tests/{image,ansible}.bats; }
