@@ -1,5 +1,6 @@
 //! Starts the daemon in the same way as a service manager.
 
+use crate::support::wait::so;
 use crate::support::{Http, wait_until};
 use konsul_api::cluster::ClusterStatus;
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
@@ -216,9 +217,16 @@ pub(crate) fn status(address: SocketAddr) -> ClusterStatus {
 
 /// Returns the ids of the threads with this name.
 pub(crate) fn threads(pid: Pid, name: &str) -> Vec<i32> {
-    let tasks = fs::read_dir(Path::new("/proc").join(pid.as_raw_nonzero().to_string()).join("task")).unwrap();
-    let of_name = tasks
-        .flatten()
-        .filter(|task| fs::read_to_string(task.path().join("comm")).is_ok_and(|comm| comm.trim() == name));
+    let dir = Path::new("/proc").join(pid.as_raw_nonzero().to_string()).join("task");
+    let tasks: Vec<_> = fs::read_dir(dir).unwrap().flatten().collect();
+    // A new thread has the name of its parent until it has run.
+    for task in &tasks {
+        wait_until("the thread has slept once, or has ended", || {
+            let status = fs::read_to_string(task.path().join("status")).unwrap_or_default();
+            so(!status.contains("\nvoluntary_ctxt_switches:\t0\n"), status)
+        });
+    }
+    let of_name =
+        tasks.iter().filter(|task| fs::read_to_string(task.path().join("comm")).is_ok_and(|comm| comm.trim() == name));
     of_name.map(|task| task.file_name().to_str().unwrap().parse().unwrap()).collect()
 }
