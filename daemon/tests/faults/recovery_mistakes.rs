@@ -71,7 +71,7 @@ impl<'n> Recover<'n> {
     }
 
     /// Kills the command when it has changed the data, before the node starts.
-    fn is_killed_before_the_start(mut self) {
+    fn kill_before_the_start(mut self) {
         while self.next_step() == Some(Step::Stop) {
             self.perform(Step::Stop);
         }
@@ -178,7 +178,7 @@ fn interrupted_at_each_step(n4: &Node, n5: &Node, run: &str) {
     wait_leaderless(n4);
     // A run that is killed after its copy leaves this directory.
     fs::create_dir(n4.data_dir.join("before-recovery-e1")).unwrap();
-    Recover::on(n4, &run).is_killed_before_the_start();
+    Recover::on(n4, &run).kill_before_the_start();
     assert_eq!(Recover::on(n4, &run).ends(0, "the node leads"), [Step::Start]);
 }
 
@@ -193,7 +193,7 @@ fn rejoins(survivor: &Node, n1: &Node, n5: &Node) {
     wait_for(survivor, "/v1/kv/late?raw", "kept");
 
     // Interrupted before the data is set aside, and after it.
-    Recover::on(n1, &for_one_host).is_killed_before_the_start();
+    Recover::on(n1, &for_one_host).kill_before_the_start();
     survivor.terminate();
     n1.start();
     n1.wait_log(&["moved aside"]);
