@@ -1,7 +1,7 @@
 //! Messages of konsulctl on one host while other nodes are dead. By default, the nodes serve only clients on their own hosts, so all of
 //! them announce the same address. And the answers of a node that starts alone.
 
-use crate::support::wait::so;
+use crate::support::wait::{so, uninterrupted};
 use crate::support::{Cluster, Node, Options, konsulctl, wait_until};
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
 use std::net::{SocketAddr, UdpSocket};
@@ -116,7 +116,7 @@ fn a_member_that_restarts_alone_answers_dns_before_resolvers_give_up() {
     socket.set_read_timeout(Some(RESOLVER)).unwrap();
     socket.send_to(QUERY, server).unwrap();
     let mut reply = [0; 512];
-    let length = socket.recv(&mut reply).expect("a reply before resolvers give up");
+    let length = uninterrupted(|| socket.recv(&mut reply)).expect("a reply before resolvers give up");
     // The last four bits of the flags are the response code.
     assert!(length > QUERY.len() && reply[..2] == QUERY[..2] && reply[3] & 0xf == 0, "{:?}", &reply[..length]);
 }

@@ -2,7 +2,7 @@
 
 use super::http::Reply;
 use super::node::ask;
-use super::wait::{so, wait_until};
+use super::wait::{so, uninterrupted, wait_until};
 use super::{Cluster, Node, Options, entered, konsulctl};
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
@@ -85,7 +85,7 @@ pub(crate) fn addresses(host: &Node, name: &str) -> Result<Vec<String>, String> 
     socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     socket.send_to(&query.to_vec().unwrap(), (host.http.ip(), DNS)).unwrap();
     let mut reply = [0; 512];
-    let length = socket.recv(&mut reply).map_err(|error| error.to_string())?;
+    let length = uninterrupted(|| socket.recv(&mut reply)).map_err(|error| error.to_string())?;
     let reply = Message::from_vec(&reply[..length]).unwrap();
     so(reply.metadata.response_code != ResponseCode::ServFail, "SERVFAIL")?;
     Ok(reply.answers.iter().map(|record| record.data.to_string()).collect())

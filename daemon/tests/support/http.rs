@@ -1,5 +1,6 @@
 //! A small blocking HTTP/1.1 client that distinguishes requests that were not sent, not answered, or interrupted.
 
+use super::wait::uninterrupted;
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -101,8 +102,8 @@ impl Http {
         let mut message = head.into_bytes();
         message.extend_from_slice(body);
         stream.get_mut().write_all(&message).map_err(Failed::Unanswered)?;
-        match stream.fill_buf() {
-            Ok([]) => return Err(Failed::Unanswered(io::ErrorKind::UnexpectedEof.into())),
+        match uninterrupted(|| stream.fill_buf().map(<[u8]>::len)) {
+            Ok(0) => return Err(Failed::Unanswered(io::ErrorKind::UnexpectedEof.into())),
             Ok(_) => {}
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
                 return Err(Failed::Broken(io::ErrorKind::TimedOut.into()));

@@ -1,5 +1,6 @@
 //! Functions that wait for states instead of fixed times.
 
+use std::io;
 use std::time::{Duration, Instant};
 
 /// Longer than any operation takes, even on a busy machine.
@@ -26,6 +27,17 @@ pub(crate) fn wait_before<T>(limit: Duration, what: &str, mut look: impl FnMut()
                 panic!("waited {:.1} s for this: {what}; last seen: {seen}", began.elapsed().as_secs_f64())
             }
             Err(_) => std::thread::sleep(POLL),
+        }
+    }
+}
+
+/// Repeats a read that a signal has interrupted. A socket with a timeout does not do that by itself, and the end of a process of any test
+/// can cause such a signal.
+pub(crate) fn uninterrupted<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        match read() {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result,
         }
     }
 }

@@ -2,6 +2,7 @@
 //! API.
 
 use crate::client::{self, Address, Answer, Request};
+use crate::support::wait::uninterrupted;
 use crate::support::{Cluster, Node, Options, wait_until};
 use crate::three_voters;
 use konsul_api::operator::RaftConfiguration;
@@ -72,7 +73,7 @@ fn half_closed(node: &Node, text: &str) -> Answer {
     let mut stream = send(node, text);
     stream.get_ref().shutdown(Shutdown::Write).unwrap();
     let answer = client::receive(&mut stream, false).unwrap();
-    assert_eq!(stream.read(&mut [0]).unwrap(), 0, "the server closes the connection, too");
+    assert_eq!(uninterrupted(|| stream.read(&mut [0])).unwrap(), 0, "the server closes the connection, too");
     answer
 }
 
@@ -212,7 +213,7 @@ fn idle_connections_make_room_for_new_ones() {
     // This request uses a new connection.
     let closed = node.metric("konsul_http_refused_total", "reason=\"idle\"").unwrap();
     assert!(closed >= 16.0, "{closed} were closed");
-    assert_eq!(idle[0].read(&mut [0]).unwrap(), 0, "the oldest");
+    assert_eq!(uninterrupted(|| idle[0].read(&mut [0])).unwrap(), 0, "the oldest");
     let newest = idle.last_mut().unwrap();
     newest.get_mut().write_all(get("a").as_bytes()).unwrap();
     assert_eq!(client::receive(newest, false).unwrap().status, 404);

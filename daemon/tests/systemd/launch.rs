@@ -1,6 +1,6 @@
 //! Starts the daemon in the same way as a service manager.
 
-use crate::support::wait::so;
+use crate::support::wait::{so, uninterrupted};
 use crate::support::{Http, wait_until};
 use konsul_api::cluster::ClusterStatus;
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
@@ -114,7 +114,7 @@ impl Manager {
     /// Returns the next notification.
     pub(crate) fn message(&self) -> String {
         let mut buffer = [0; 4096];
-        let length = self.notify.recv(&mut buffer).expect("a message comes in time");
+        let length = uninterrupted(|| self.notify.recv(&mut buffer)).expect("a message comes in time");
         String::from_utf8(buffer[..length].to_vec()).unwrap().trim_end().to_owned()
     }
 

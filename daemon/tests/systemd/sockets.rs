@@ -2,6 +2,7 @@
 
 use crate::launch::{Manager, Service, listener, status};
 use crate::support::own_address;
+use crate::support::wait::uninterrupted;
 use crate::support::{Http, net, skip};
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -21,7 +22,7 @@ fn sockets_are_known_by_name_whatever_their_order_and_replace_the_configured_add
     let ask = || resolver.send_to(b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0\x06consul\0\0\x06\0\x01", address).unwrap();
     let result = || {
         let mut reply = [0; 512];
-        resolver.recv(&mut reply).expect("each query is answered");
+        uninterrupted(|| resolver.recv(&mut reply)).expect("each query is answered");
         reply[3] & 0xf
     };
     ask();

@@ -2,6 +2,7 @@
 
 use crate::launch::{Daemon, Manager, Service, threads};
 use crate::support::own_address;
+use crate::support::wait::uninterrupted;
 use crate::support::{Http, mount, skip, wait_until};
 use nix::libc::{self, c_int, c_long};
 use nix::sys::ptrace;
@@ -196,7 +197,7 @@ fn a_frozen_disk_is_reported_and_stops_neither_reads_nor_the_watchdog() {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.set_read_timeout(Some(SHORT)).unwrap();
         socket.send_to(SOA_OF_CONSUL, resolver).unwrap();
-        socket.recv(&mut [0; 512]).expect("DNS is answered");
+        uninterrupted(|| socket.recv(&mut [0; 512])).expect("DNS is answered");
         messages.push(manager.message());
     }
     assert!(!messages.contains(&"WATCHDOG=trigger".to_owned()), "{messages:?}");
