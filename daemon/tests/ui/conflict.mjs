@@ -7,8 +7,8 @@ export async function conflict(cluster, browser) {
   const open = (context) => Visit.open(context, `${cluster.nodes[0].http}/ui/#/edit/app/pool`);
   const [first, second] = await Promise.all(contexts.map(open));
   first.mayWrite = second.mayWrite = true;
-  await first.page.getByLabel('Value').fill('size = 20\nwait = 5s');
-  await second.page.getByLabel('Value').fill('size = 10\nwait = 9s');
+  await first.page.getByRole('textbox', { name: 'Value' }).fill('size = 20\nwait = 5s');
+  await second.page.getByRole('textbox', { name: 'Value' }).fill('size = 10\nwait = 9s');
   await first.click('Save');
   await first.text('“app/pool” is saved.');
 
@@ -20,7 +20,7 @@ export async function conflict(cluster, browser) {
   assert.equal(await cluster.ctl(['kv', 'get', 'app/pool']), 'size = 20\nwait = 5s', 'nothing is lost');
 
   await second.click('Edit mine again');
-  await second.page.getByLabel('Value').fill('size = 20\nwait = 9s');
+  await second.page.getByRole('textbox', { name: 'Value' }).fill('size = 20\nwait = 9s');
   await second.click('Save');
   await second.text('“app/pool” is saved.');
   assert.equal(await cluster.ctl(['kv', 'get', 'app/pool']), 'size = 20\nwait = 9s');

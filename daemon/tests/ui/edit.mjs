@@ -8,7 +8,7 @@ export async function edit(cluster, browser) {
   await visit.click('app/', 'link');
   await visit.click('color', 'link');
   await visit.click('Edit');
-  await visit.page.getByLabel('Value').fill('green');
+  await visit.page.getByRole('textbox', { name: 'Value' }).fill('green');
   // Neither a wrong click nor a reload loses the text.
   await visit.click('Services', 'link');
   await visit.heading(/service/);
@@ -16,7 +16,7 @@ export async function edit(cluster, browser) {
   await visit.text('This is your text from before.');
   await visit.page.reload();
   await visit.page.getByRole('link', { name: 'Skip to the content' }).press('Enter');
-  assert.equal(await visit.page.getByLabel('Value').inputValue(), 'green');
+  assert.equal(await visit.page.getByRole('textbox', { name: 'Value' }).inputValue(), 'green');
   visit.mayWrite = true;
   await visit.click('Save');
   await visit.text('“app/color” is saved.');
@@ -48,7 +48,7 @@ export async function edit(cluster, browser) {
   }
   await open('app/lines', 'a\r\nb\r\n');
   visit.mayWrite = true;
-  await visit.page.getByLabel('Value').fill('a\nc\n');
+  await visit.page.getByRole('textbox', { name: 'Value' }).fill('a\nc\n');
   await visit.click('Save');
   await visit.text('“app/lines” is saved.');
   assert.equal(await cluster.ask('GET', 'kv/app/lines?raw'), 'a\r\nc\r\n');
@@ -66,7 +66,7 @@ export async function edit(cluster, browser) {
   // Where no history is kept, the page writes all the same.
   await cluster.ctl(['kv', 'forget', 'secret/', '--recurse', '--always']);
   await open('secret/color', 'blue');
-  await visit.page.getByLabel('Value').fill('green');
+  await visit.page.getByRole('textbox', { name: 'Value' }).fill('green');
   await visit.click('Save');
   await visit.text('“secret/color” is saved.');
   await visit.click('Delete…');

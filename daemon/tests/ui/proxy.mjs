@@ -30,7 +30,7 @@ async function write(cluster, context, address, key) {
   await visit.click('Keys', 'link');
   await visit.click('New key');
   await visit.page.getByLabel('Name, with its prefix').fill(key);
-  await visit.page.getByLabel('Value').fill('1');
+  await visit.page.getByRole('textbox', { name: 'Value' }).fill('1');
   visit.mayWrite = true;
   await visit.click('Save');
   await visit.text(`“${key}” is saved.`);
