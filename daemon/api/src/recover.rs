@@ -60,7 +60,7 @@ pub struct RecoverPlan {
     pub warnings: Vec<String>,
 }
 
-/// What a member learns by asking the other members before a recovery.
+/// The replies that a member collects from the other members before a recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
     /// The data directory of the asking node.

@@ -6,7 +6,7 @@ use crate::{
     hcl::{Members, Value, scalar},
 };
 
-/// What becomes of a setting.
+/// The effect of the move on a setting.
 #[derive(Debug, Clone, Copy)]
 enum Fate {
     /// It becomes these keys of konsul.toml.

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-/// What an import does with an object or a setting of the source.
+/// The decision of an import about an object or a setting of the source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict<T> {
     /// It is written in this form.

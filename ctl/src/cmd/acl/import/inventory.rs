@@ -48,7 +48,7 @@ pub(super) struct Inventory {
     pub(super) default_token: Option<String>,
 }
 
-/// What the receiving cluster already has.
+/// The current content of the receiving cluster.
 #[derive(Debug, Default)]
 pub(super) struct Destination {
     pub(super) settings: Settings,

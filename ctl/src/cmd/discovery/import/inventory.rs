@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 /// Number of hosts that are requested at a time.
 const AT_ONCE: usize = 16;
 
-/// What clients can discover in the source.
+/// The objects that clients can discover in the source.
 #[derive(Debug)]
 pub(super) struct Inventory {
     pub(super) datacenters: Datacenters,

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const OF_BOTH: &str = "-consul";
 const HIDDEN: &str = "<hidden>";
 
-/// What the receiving cluster already has.
+/// The current content of the receiving cluster.
 #[derive(Debug, Default)]
 pub(super) struct Destination {
     pub(super) datacenter: String,
