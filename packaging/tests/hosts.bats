@@ -39,7 +39,7 @@ disk_thaw() {
 # Starts a program on host 1 that continuously resolves the name of a service.
 names_begin() {
   on 1 rm -f /run/enough
-  on 1 bash -c 'while [[ ! -e /run/enough ]]; do getent hosts web.service.consul || echo lost; done' \
+  on 1 bash -c 'while [[ ! -e /run/enough ]]; do getent hosts web.service.consul || echo lost; sleep 0.01; done' \
     >"$BATS_TEST_TMPDIR/names" 3>&- &
   echo $! >"$BATS_TEST_TMPDIR/names.pid"
 }
@@ -424,7 +424,7 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   # This writes far more lines than can be buffered.
   printf '\n[log]\nlevel = "debug"\n' >>"$HOSTS_DIR/1/root/etc/konsul/konsul.toml"
   on 1 kill -HUP "$daemon"
-  load_begin 1
+  PAUSE=0 load_begin 1
   sleep 60 # the test checks the behaviour during this minute
   on 1 kill -CONT "$journald"
   load_end 1

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Sends requests to the node of this host until SIGTERM, each over a new connection, and prints their outcomes as JSON.
 
-usage: [TOKEN=SECRET] load.py
+usage: [TOKEN=SECRET] [PAUSE=SECONDS] load.py
 
 Writes and reads in turn. "refused" and "reset" are connections, "failed" are answers other than 200, and than 404 to a
 read: it is stale, so the first one may come before the write is here. "gap_ms" is the longest time without an answer.
@@ -17,6 +17,8 @@ import time
 
 TOKEN = "X-Consul-Token: %s\r\n" % os.environ["TOKEN"] if os.environ.get("TOKEN") else ""
 WORKERS = 4
+# Seconds between two requests of a worker. Without a pause, the load takes all cores from the hosts and from the tests beside them.
+PAUSE = float(os.environ.get("PAUSE", "0.02"))
 
 stop = threading.Event()
 lock = threading.Lock()
@@ -37,7 +39,7 @@ def ask(request):
 
 def worker(number):
     turn = 0
-    while not stop.is_set():
+    while not stop.wait(PAUSE):
         turn += 1
         if turn % 2:
             head = "PUT /v1/kv/load/%d HTTP/1.1\r\nHost: x\r\n%sConnection: close\r\nContent-Length: 1\r\n\r\nx" % (number, TOKEN)

@@ -20,7 +20,9 @@ declare -A NEEDS=(
   [deny]=$BUILDS
   [advisories]="$BUILDS git"
   [python]=virtualenv
-  [faults]="$BUILDS ip nft mkfs.ext4 python3 virtualenv age curl dnsmasq faketime dbus-daemon"
+  [faults]="$BUILDS ip nft mkfs.ext4 python3 virtualenv age curl dnsmasq faketime"
+  [systemd]="$BUILDS ip nft mkfs.ext4 dbus-daemon"
+  [discovery]="$BUILDS python3 virtualenv dnsmasq"
   [demo]=$STAGES
   [scripts]="$STAGES bats curl jq nft mkfs.ext4 python3 virtualenv age faketime"
   [ui]="$STAGES npm chromium"
@@ -76,7 +78,9 @@ step_plain() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run 
 step_unit() { run_tests --lib --bins --test cli --test wire --test tidy; }
 step_test() { run_tests; }
 # Some unit tests check more as root, and CI runs `cargo test` as an ordinary user.
-step_faults() { run_tests --test faults --test surface --test systemd --test discovery && run_tests --lib --bins -- root; }
+step_faults() { run_tests --test faults --test surface && run_tests --lib --bins -- root; }
+step_systemd() { run_tests --test systemd; }
+step_discovery() { run_tests --test discovery; }
 step_cluster() { run_tests --test cluster --test faults; }
 
 # Runs a command as root in a separate network namespace, where no port is in use and packets may be filtered.
@@ -154,7 +158,8 @@ step_advisories() {
 }
 
 # Both versions share the compiled dependencies in the build directory. The build includes a test, because tests need more features of the
-# dependencies. Versions of cargo before 1.91 have no build directory, and compile the dependencies again.
+# dependencies. Versions of cargo before 1.91 have no build directory, and compile the dependencies again. The previous version runs in
+# few tests, so its optimisation would cost more than it saves.
 step_previous() {
   local commit before=target/previous
   commit=$(grep --invert-match '^#' daemon/tests/previous)
@@ -163,6 +168,7 @@ step_previous() {
   # shellcheck source=/dev/null
   . scripts/lib/previous.bash && previous_source "$commit" $before/src &&
     CARGO_BUILD_BUILD_DIR=$PWD/target cargo build --workspace --all-features --bin konsuld --test catalog \
+      --config profile.dev.opt-level=0 --config profile.dev.package.konsul-replication.opt-level=0 \
       --manifest-path $before/src/Cargo.toml --target-dir $before &&
     echo "$commit" >$before/built
 }

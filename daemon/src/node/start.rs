@@ -250,7 +250,7 @@ impl Node {
             clock,
         };
         // Committed entries are applied first, which waits while the disk is full.
-        let starting = Box::pin(Consensus::start(parts, form));
+        let starting = Consensus::start(parts, form);
         let consensus = stop.run_until_cancelled(starting).await.ok_or(NodeError::Stopped)??;
         sight.member(&consensus);
         consensus.watched().into_iter().for_each(|watched| supervisor.watch(watched));

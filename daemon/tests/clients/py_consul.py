@@ -72,7 +72,7 @@ class PyConsul(ClientTest):
         environment = dict(os.environ, PYTHONPATH=f"{suite}:{HERE}", PYTHONDONTWRITEBYTECODE="1")
         # Some tests expect an answer before a TTL of one second has passed, which a busy machine cannot always provide. These tests are
         # repeated alone. One of them races against a write that follows after 20 ms, so it has several attempts.
-        first = subprocess.run(line, cwd=suite, env=environment, timeout=230, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+        first = subprocess.run(line, cwd=suite, env=environment, timeout=500, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
         self.assertGreater(int(re.search(r"(\d+) passed", first.stdout).group(1)), 120, first.stdout)
         if first.returncode != 0:
             print(first.stdout)

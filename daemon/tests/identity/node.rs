@@ -227,7 +227,7 @@ impl Node {
             metrics: metrics.of_replication(),
             clock,
         };
-        let consensus = Box::pin(Consensus::start(parts, former && fresh)).await.unwrap();
+        let consensus = Consensus::start(parts, former && fresh).await.unwrap();
         let keys = SealingKeys::in_data_dir(dir.path()).unwrap();
         let authority = Authority::new(consensus.clone(), tls.clone(), keys, life, clock);
         let audit = Audit::new(clock, metrics.cluster.clone());

@@ -62,6 +62,7 @@ use crate::watch::Watches;
 use arc_swap::ArcSwap;
 use config::Settings;
 use disks::DiskMonitor;
+use futures_util::future::BoxFuture;
 use konsul_state::{ExpireSessions, NotApplied, Proposal, StateError, View};
 use proposer::Proposer;
 use reads::ReadGate;
@@ -108,7 +109,13 @@ struct Inner {
 
 impl Consensus {
     /// Starts the raft core on the current runtime. `form` means that this node is the first of a new cluster.
-    pub async fn start(parts: Parts, form: bool) -> Result<Consensus, StartError> {
+    ///
+    /// An `async fn` is compiled in the crate that polls it. With the box, openraft is compiled once, and as part of this crate.
+    pub fn start(parts: Parts, form: bool) -> BoxFuture<'static, Result<Consensus, StartError>> {
+        Box::pin(Consensus::assemble(parts, form))
+    }
+
+    async fn assemble(parts: Parts, form: bool) -> Result<Consensus, StartError> {
         let inflight_bytes_max = parts.config.inflight_bytes_max;
         let hints = parts.config.hints.clone();
         let replica = Arc::new(build(parts).await?);
