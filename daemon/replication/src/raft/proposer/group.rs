@@ -134,6 +134,11 @@ impl Grouper {
         start
     }
 
+    /// Counts a lane again that had left its place to another one. A surplus lane ends as soon as it finds no group.
+    pub(super) fn resume_lane(&self) {
+        lock(&self.state).lanes += 1;
+    }
+
     /// Returns the next group, after it waited for the clients of the last one. `None` ends the lane, because no command waits, or because
     /// another lane gathers them.
     pub(super) async fn gather(&self) -> Option<Vec<Member>> {

@@ -211,14 +211,13 @@ impl Proposer {
         if leads { self.propose_here(command, part_of).await } else { self.propose_there(command, part_of).await }
     }
 
-    /// Waits until this node follows another leader than `old`, and until late answers had time to arrive.
+    /// Waits until this node follows another leader than `old`.
     async fn another_leads(&self, old: u64) {
         let mut changes = self.replica.leadership.changes();
         while self.replica.leadership.claimed().is_none_or(|leader| leader == old) {
             // Its sender lives as long as this node's consensus.
             drop(changes.changed().await);
         }
-        tokio::time::sleep(self.replica.settings.lease).await;
     }
 
     /// Writes on this node, as the leader.
@@ -327,10 +326,15 @@ impl Proposer {
         // The leader has its own time limit. This one only covers a connection that went silent.
         let limit = self.replica.settings.propose_timeout + self.replica.settings.propose_timeout / 2;
         let unknown = || NotCommitted::OutcomeUnknown { waited_ms: millis(started.elapsed()) };
+        let replaced = async {
+            self.another_leads(leader.id).await;
+            // A late answer may still arrive.
+            tokio::time::sleep(self.replica.settings.lease).await;
+        };
         let answer = tokio::select! {
             answer = self.replica.pool.call(leader.id, &leader.info, request, limit) => answer,
             // An old leader that is cut off never answers, and the client does not have to wait for the whole time limit.
-            () = self.another_leads(leader.id) => return AttemptResult::Done(Err(unknown())),
+            () = replaced => return AttemptResult::Done(Err(unknown())),
         };
         let answer = match answer {
             Ok(answer) => answer,
@@ -443,6 +447,7 @@ impl Proposer {
 
     /// Makes one attempt. If it takes long, the commands that wait begin theirs.
     async fn try_apart(&self, members: &[Member], leads: bool) -> AttemptResult {
+        let leader = self.replica.leadership.claimed();
         let mut tried = std::pin::pin!(self.try_group(members, leads));
         if let Ok(tried) = tokio::time::timeout(APART, &mut tried).await {
             return tried;
@@ -450,7 +455,17 @@ impl Proposer {
         if self.queue.grouper.needs_lane() {
             self.start_lane();
         }
-        tried.await
+        let Some(leader) = leader else { return tried.await };
+        tokio::select! {
+            biased;
+            tried = &mut tried => return tried,
+            () = self.another_leads(leader) => {}
+        }
+        // The former leader may never answer. A new lane takes the place of this one, so that other commands reach the new leader at once.
+        self.start_lane();
+        let tried = tried.await;
+        self.queue.grouper.resume_lane();
+        tried
     }
 
     async fn try_group(&self, members: &[Member], leads: bool) -> AttemptResult {
