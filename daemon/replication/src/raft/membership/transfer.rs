@@ -72,11 +72,11 @@ impl Membership {
         transfer(&self.replica, from, Successor::Required(target)).await.map(drop)
     }
 
-    /// Transfers leadership if the disk of this leader is full and a voter has room, or if it is stalled and the other disks are faster.
+    /// Transfers leadership if the disk of this leader is full and a voter has room, or if a write is overdue and the other disks are faster.
     /// `None` means that there is no such fault, or no such voter.
     pub async fn give_way(&self) -> Option<(DiskFault, Result<Peer, TransferError>)> {
         let is_full = self.replica.space.is_short();
-        if !is_full && self.replica.disk().stall().is_none() {
+        if !is_full && self.replica.overdue_write().is_none() {
             return None;
         }
         let from = self.replica.leader().filter(|_| self.replica.leads())?;
@@ -84,7 +84,7 @@ impl Membership {
         let (fault, heir) = if is_full {
             (DiskFault::Full, heirs.first().filter(|heir| heir.room < Room::Full)?)
         } else {
-            (DiskFault::Stalled, faster_heir(&heirs, voter_count(&self.replica), self.replica.disk().stall()?.waited)?)
+            (DiskFault::Stalled, faster_heir(&heirs, voter_count(&self.replica), self.replica.overdue_write()?)?)
         };
         let moved = transfer(&self.replica, from, Successor::Preferred(heir.peer.clone())).await;
         Some((fault, moved.map(|(_, to, _)| to)))
@@ -126,7 +126,7 @@ async fn transfer(replica: &Replica, from: Peer, to: Successor) -> Result<(Peer,
     };
     loop {
         // A node with a stalled disk learns of the new leader, but cannot acknowledge it.
-        let leader = replica.leader().or_else(|| replica.disk().stall().and_then(|_| replica.claimed_leader()));
+        let leader = replica.leader().or_else(|| replica.overdue_write().and_then(|_| replica.claimed_leader()));
         if let Some(leader) = leader.filter(is_successor) {
             return Ok((from, leader, started.elapsed()));
         }

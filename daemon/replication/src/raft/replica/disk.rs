@@ -9,6 +9,8 @@ use std::time::Duration;
 
 /// A disk is stalled when a write has waited for this long. Shared storage takes up to two seconds for a flush while it is busy.
 const STALLED: Duration = Duration::from_millis(2_500);
+/// A write is overdue when it has waited for this many leases. After that time, the other voters would have replaced a silent leader.
+const LEASES_OVERDUE: u32 = 2;
 
 /// The threads that every write of the cluster waits for.
 pub(in crate::raft) struct Disk {
@@ -21,7 +23,7 @@ pub(in crate::raft) struct Disk {
 #[error("disk stalled: a write of {what} has waited for {} s", waited.as_secs())]
 pub(in crate::raft) struct Stall {
     what: &'static str,
-    pub(in crate::raft) waited: Duration,
+    waited: Duration,
 }
 
 impl Disk {
@@ -31,9 +33,18 @@ impl Disk {
 
     /// Returns the write that waits for a stalled disk, if there is one.
     pub(in crate::raft) fn stall(&self) -> Option<Stall> {
+        self.waiting_for(STALLED)
+    }
+
+    /// Returns for how long an overdue write has waited, if there is one. That is no fault by itself, because all disks may be as slow.
+    pub(in crate::raft) fn overdue(&self, lease: Duration) -> Option<Duration> {
+        self.waiting_for(STALLED.min(lease * LEASES_OVERDUE)).map(|stall| stall.waited)
+    }
+
+    fn waiting_for(&self, waited_min: Duration) -> Option<Stall> {
         [("the raft log", &self.log), ("the state", &self.state)].into_iter().find_map(|(what, pulse)| {
             let waited = pulse.waited();
-            (waited >= STALLED && !pulse.is_running()).then_some(Stall { what, waited })
+            (waited >= waited_min && !pulse.is_running()).then_some(Stall { what, waited })
         })
     }
 

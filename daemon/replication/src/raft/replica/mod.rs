@@ -80,6 +80,11 @@ impl Replica {
         Disk::of(&self.storage)
     }
 
+    /// Returns for how long an overdue write has waited for this node's disks, if there is one.
+    pub(super) fn overdue_write(&self) -> Option<Duration> {
+        self.disk().overdue(self.settings.lease)
+    }
+
     /// Returns the watches, which wake waiters when the state changes.
     pub(super) fn watches(&self) -> &Watches {
         self.state().watches()
