@@ -3,7 +3,7 @@
 use crate::support::cluster::Disk;
 use crate::support::wait::so;
 use crate::support::workload::read_all;
-use crate::support::{Cluster, Node, Options, Writers, check_writes, mount, skip, wait_until};
+use crate::support::{Cluster, Node, Options, Writers, ask, check_writes, konsulctl, mount, skip, wait_until};
 use serde_json::Value;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -176,6 +176,43 @@ fn a_leader_with_a_frozen_disk_hands_over_and_its_disk_is_named() {
     cluster.wait_healthy();
     check_writes(&cluster.nodes.iter().collect::<Vec<_>>(), "w", &written);
     cluster.assert_digests_equal();
+}
+
+#[test]
+fn a_node_with_a_frozen_disk_renews_sessions_until_rights_are_revoked() {
+    if let Some(why) = mount::missing() {
+        skip(&why);
+        return;
+    }
+    let raft = "hold = \"2s\"";
+    let cluster = Cluster::with(Options { nodes: 3, raft, disk: Disk::Each(mount::ext4), ..Options::default() });
+    let (leader, follower) = (&cluster.nodes[cluster.leader()], &cluster.nodes[cluster.followers()[0]]);
+    let root = konsulctl::done(leader, "acl enable");
+    let created = |line: &str, body: &str, member: &str| {
+        let reply = ask(leader, &root, line, body);
+        assert_eq!(reply.status, 200, "{reply}");
+        reply.json::<Value>()[member].as_str().unwrap().to_owned()
+    };
+    let token = created("PUT /v1/acl/token", r#"{"Policies":[{"Name":"global-management"}]}"#, "SecretID");
+    let accessor = ask(leader, &token, "GET /v1/acl/token/self", "").json::<Value>()["AccessorID"].clone();
+    let [kept, ended] = [(); 2].map(|()| created("PUT /v1/session/create", r#"{"TTL":"1h","NodeChecks":[]}"#, "ID"));
+    let renew = |session: &str| ask(follower, &token, &format!("PUT /v1/session/renew/{session}"), "");
+    let wait_renewal = |session: &str, status: u16| {
+        wait_until(&format!("the renewal gets {status}"), || {
+            let reply = renew(session);
+            so(reply.status == status, reply.to_string())
+        });
+    };
+    wait_renewal(&ended, 200);
+
+    let _frozen = mount::freeze(follower.data_dir.parent().unwrap());
+    assert!(ask(leader, &root, &format!("PUT /v1/session/destroy/{ended}"), "").is_true());
+    wait_renewal(&kept, 200);
+    // The state of the follower still contains this session, and then this token.
+    wait_renewal(&ended, 404);
+    assert!(ask(leader, &root, &format!("DELETE /v1/acl/token/{}", accessor.as_str().unwrap()), "").is_true());
+    let refused = renew(&kept);
+    assert!(refused.status >= 500, "{refused}");
 }
 
 #[test]

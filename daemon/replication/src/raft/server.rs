@@ -144,6 +144,7 @@ impl PeerServer {
             Ok(Request::SessionTimes { sessions }) => {
                 self.sessions.left_here(&sessions).map(SessionTimes).ok_or(Refusal::NotLeader).encode()
             }
+            Ok(Request::RightsTaken) => self.reads.rights_taken_here().await.ok_or(Refusal::NotLeader).encode(),
             Ok(Request::Member { request: inner }) => match others {
                 Some(others) => MemberAnswer(others.answer(from, request.slice_ref(inner)).await).encode(),
                 None => Refusal::Unreadable("this node serves no requests of members yet".to_owned()).encode(),

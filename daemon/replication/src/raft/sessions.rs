@@ -7,12 +7,15 @@ use super::messages::{Request, SessionRenewed, SessionTimes};
 use super::reads::ReadError;
 use super::replica::{PAUSE, Replica};
 use konsul_api::time::millis;
+use konsul_state::Index;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Upper bound of the sessions in one request for remaining times.
 const ASKED_MAX: usize = 4_096;
+/// Interval at which a renewal that waits for entries checks the disk of this node.
+const LOOK_AT_DISK: Duration = Duration::from_millis(100);
 
 /// Renews sessions, and returns their remaining times. Cheap to clone.
 #[derive(Clone)]
@@ -37,6 +40,21 @@ impl SessionRenewal {
             match answer {
                 Some(is_there) => return Ok(is_there),
                 None => patience.pause(&self.replica).await?,
+            }
+        }
+    }
+
+    /// Waits until a write to this node's disk is overdue, and then asks the leader for the index of the newest revocation of rights. Such a
+    /// node cannot catch up with the leader, but it can still check a renewal if it knows that revocation.
+    pub async fn rights_taken_if_disk_waits(&self) -> Index {
+        loop {
+            tokio::time::sleep(LOOK_AT_DISK).await;
+            if self.replica.overdue_write().is_some()
+                && let Some(leader) = self.replica.claimed_leader()
+                && let Ok(index) =
+                    self.replica.ask(&leader, &Request::RightsTaken, self.replica.settings.lease * 2).await
+            {
+                return index;
             }
         }
     }

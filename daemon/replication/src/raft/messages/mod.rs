@@ -65,6 +65,8 @@ pub(super) enum Request<'a> {
     RenewSession { session: [u8; 16] },
     /// Asks for the remaining time of these sessions if they are not renewed.
     SessionTimes { sessions: Vec<[u8; 16]> },
+    /// Asks the leader for the index of the newest revocation of rights. Earlier releases answer [`Refusal::Unreadable`].
+    RightsTaken,
     /// Carries a request for the [`super::MemberService`], which is not about consensus.
     Member { request: &'a [u8] },
 }
@@ -125,6 +127,7 @@ impl<'a> Request<'a> {
                 out.raw(session);
             }
             Request::SessionTimes { sessions } => put_sessions(&mut out, sessions),
+            Request::RightsTaken => out.u8(27),
             Request::Member { request } => {
                 out.u8(3);
                 out.raw(request);
@@ -160,7 +163,8 @@ impl<'a> Request<'a> {
             }
             25 => Ok(Request::RenewSession { session: from.array("session")? }),
             26 => Ok(Request::SessionTimes { sessions: from.list("sessions", |from| from.array("session"))? }),
-            found => Err(DecodeError::Unknown { what: "request kind", found: found.into(), known: 26 }),
+            27 => Ok(Request::RightsTaken),
+            found => Err(DecodeError::Unknown { what: "request kind", found: found.into(), known: 27 }),
         }
     }
 }

@@ -125,6 +125,7 @@ fn questions_about_sessions_keep_their_bytes() {
     let requests = [
         (Request::RenewSession { session: [1; 16] }, format!("0119{one}")),
         (Request::SessionTimes { sessions: vec![[1; 16], [2; 16]] }, format!("011a02{one}{two}")),
+        (Request::RightsTaken, "011b".to_owned()),
     ];
     for (request, bytes) in requests {
         assert_eq!(hex(&request.encode()), bytes);

@@ -285,6 +285,15 @@ impl ReadGate {
         confirm(&self.replica, asker).await.then(|| self.known_committed())
     }
 
+    /// Returns the index of the newest revocation of rights as the leader, or `None` if this node does not lead.
+    pub(super) async fn rights_taken_here(&self) -> Option<Index> {
+        if !self.replica.leads() {
+            return None;
+        }
+        let permit = self.permit(Consistency::Leader).await.ok()?;
+        self.view(&permit).ok()?.rights_taken().ok()
+    }
+
     async fn read_index_there(&self, consistency: Consistency) -> Option<Index> {
         let leader = self.replica.claimed_leader()?;
         // The vote is read after the readers asked, because it has to prove that no other node had been elected by then.

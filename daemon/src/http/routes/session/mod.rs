@@ -14,7 +14,7 @@ use crate::http::routes::catalog::lookup::LookupQuery;
 use crate::http::routes::catalog::own_node;
 use crate::raft::Consistency;
 use create::NewSession;
-use konsul_api::session::SessionCreated;
+use konsul_api::session::{Session, SessionCreated};
 use konsul_state::{Level, Resource, SessionWrite, View};
 use query::Which;
 use std::sync::Arc;
@@ -107,18 +107,45 @@ async fn renew(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let given = request.in_path("Missing session")?;
     let id = id::parse(given).map_err(ApiError::refused)?;
     let consensus = &context.cluster.consensus;
-    let session = {
-        let view = context.view(Consistency::Leader).await?;
-        let session = view.session(id)?;
-        if let Some(row) = &session {
-            may_write(&context.cluster.access.guard(request.asker, &view)?, row.value.node)?;
-        }
-        session.map(|row| (query::shown(&row), row.value.ttl_ms))
+    let current = async { renewable(context, request, &context.view(Consistency::Leader).await?, id) };
+    let session = tokio::select! {
+        biased;
+        session = current => session?,
+        Some(session) = renewable_despite_disk(context, request, id) => Some(session),
     };
     let renewed = match session {
-        Some((session, ttl_ms)) if ttl_ms == 0 || consensus.sessions().renew(id).await? => Some(session),
+        Some(Renewable { shown, has_ttl }) if !has_ttl || consensus.sessions().renew(id).await? => Some(shown),
         Some(_) | None => None,
     };
     let absent = || ApiError::absent(format!("Session id '{}' not found", String::from_utf8_lossy(given)));
     Ok(request.serialized(&[renewed.ok_or_else(absent)?]))
+}
+
+/// A session that the client may renew.
+struct Renewable {
+    shown: Session,
+    has_ttl: bool,
+}
+
+/// Returns the session if it exists, or an error if the client may not renew it.
+fn renewable(
+    context: &Context,
+    request: &ApiRequest<'_>,
+    view: &View,
+    id: [u8; 16],
+) -> Result<Option<Renewable>, ApiError> {
+    let Some(row) = view.session(id)? else { return Ok(None) };
+    may_write(&context.cluster.access.guard(request.asker, view)?, row.value.node)?;
+    Ok(Some(Renewable { shown: query::shown(&row), has_ttl: row.value.ttl_ms != 0 }))
+}
+
+/// Checks a renewal against the old state of a node that waits for its disk, so that its clients keep their locks. The leader confirms the
+/// rights here, and the session when it renews it. Returns `None` if only the current state can decide.
+async fn renewable_despite_disk(context: &Context, request: &ApiRequest<'_>, id: [u8; 16]) -> Option<Renewable> {
+    let taken = context.cluster.consensus.sessions().rights_taken_if_disk_waits().await;
+    let view = context.view(Consistency::Stale).await.ok()?;
+    if view.rights_taken().ok()? < taken {
+        return None;
+    }
+    renewable(context, request, &view, id).ok()?.filter(|session| session.has_ttl)
 }
