@@ -30,14 +30,15 @@ struct Writes {
     began: Option<Instant>,
     /// The duration of the slowest recent write, and its end.
     slowest: Option<(Duration, Instant)>,
+    /// The same of the last write. Without it, a disk that is always slow would seem fast whenever its slowest write is forgotten.
+    last: Option<(Duration, Instant)>,
 }
 
 impl Writes {
     fn end(&mut self, now: Instant) {
         let took = self.waited(now);
-        if took >= self.slowest(now) {
-            self.slowest = Some((took, now));
-        }
+        self.last = Some((took, now));
+        self.slowest = self.remembered(now);
         self.began = None;
     }
 
@@ -46,8 +47,16 @@ impl Writes {
     }
 
     fn slowest(&self, now: Instant) -> Duration {
-        let recent = self.slowest.filter(|(_, ended)| now.duration_since(*ended) < REMEMBERED);
-        recent.map_or(Duration::ZERO, |(took, _)| took).max(self.waited(now))
+        self.remembered(now).map_or(Duration::ZERO, |(took, _)| took).max(self.waited(now))
+    }
+
+    /// Returns the slowest write that has ended recently.
+    fn remembered(&self, now: Instant) -> Option<(Duration, Instant)> {
+        [self.slowest, self.last]
+            .into_iter()
+            .flatten()
+            .filter(|(_, ended)| now.duration_since(*ended) < REMEMBERED)
+            .max()
     }
 }
 
@@ -205,13 +214,14 @@ mod tests {
     fn a_slow_write_counts_while_it_lasts_and_for_a_while_afterwards() {
         let start = Instant::now();
         let at = |s| start + Duration::from_secs(s);
-        let mut writes = Writes { began: Some(at(0)), slowest: None };
+        let mut writes = Writes { began: Some(at(0)), ..Writes::default() };
         assert_eq!((writes.waited(at(3)).as_secs(), writes.slowest(at(3)).as_secs()), (3, 3));
         writes.end(at(4));
         writes.began = Some(at(5));
         writes.end(at(6));
         assert_eq!((writes.waited(at(33)).as_secs(), writes.slowest(at(33)).as_secs()), (0, 4));
-        assert_eq!(writes.slowest(at(34)), Duration::ZERO);
+        assert_eq!(writes.slowest(at(34)).as_secs(), 1, "the last write still counts");
+        assert_eq!(writes.slowest(at(36)), Duration::ZERO);
     }
 
     #[test]
