@@ -28,6 +28,8 @@ class Sizes:
     services: int
     # Keys of the measurements of restarts.
     many_keys: int
+    # How often each fault of the leader is repeated.
+    faults: int
 
 
 @dataclasses.dataclass(frozen=True)

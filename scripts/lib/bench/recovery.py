@@ -1,9 +1,8 @@
-"""Losses of servers: the leader is killed, all servers are killed with many keys, and one loses its data."""
+"""Losses of servers: all are killed with many keys, and one loses its data."""
 
 import os
 import shutil
 import signal
-import statistics
 import subprocess
 import sys
 import time
@@ -12,18 +11,6 @@ import urllib.request
 
 from bench import measure
 from bench.clusters import LIMIT, Konsul
-
-KILLS = 5
-
-
-def is_written(url):
-    """Returns whether a server accepts a write."""
-    request = urllib.request.Request(f"{url}/v1/kv/bench/failover", data=b"x", method="PUT")
-    try:
-        with urllib.request.urlopen(request, timeout=10) as answer:
-            return answer.read() == b"true"
-    except OSError:
-        return False
 
 
 def is_read(url):
@@ -47,22 +34,6 @@ def time_until(what, condition):
             sys.exit(f"{what}: not after {LIMIT} s")
         time.sleep(0.005)
     return time.monotonic() - began
-
-
-def failover(run):
-    """Kills the leader several times, and measures the time until another server accepts a write."""
-    found = {}
-    for cluster in run.with_catalog:
-        gaps = []
-        for _ in range(KILLS):
-            leader = cluster.leader()
-            other = cluster.urls[(leader + 1) % 3]
-            os.kill(cluster.pids[leader], signal.SIGKILL)
-            gaps.append(time_until(f"{cluster.name}: a write without the old leader", lambda url=other: is_written(url)))
-            cluster.restart(leader)
-            wait_until_ready(cluster)
-        found[cluster.name] = {"gap": statistics.median(gaps)}
-    run.table.add("leader killed: time until the first write", found, "gap", measure.seconds, is_less_better=True)
 
 
 def wait_until_ready(cluster):
