@@ -21,6 +21,7 @@ fn requests_of_todays_clients_are_answered_as_consul_answers_them() {
     server.runs_prepared_queries_with_their_token();
     server.explains_whole_transactions();
     server.keeps_metadata_of_members();
+    server.describes_external_hosts();
     server.counts_every_answer();
 }
 
@@ -146,6 +147,25 @@ impl Server {
         let has_id = |server: &Server| server.get("/v1/catalog/node/wire")["Node"]["ID"] != "";
         self.wait_until("the leader has registered the host again", has_id);
         assert!(has(self, "rack:r1"), "the leader left the metadata of the client as it was");
+    }
+
+    fn describes_external_hosts(&self) {
+        let id = "40e4a748-2192-161a-0510-9bf59fe950b5";
+        let checks = json!([
+            {"Name": "a", "Definition": {"HTTP": "http://printer/", "TCP": "printer:631", "Interval": "1s"}},
+            {"Name": "b", "Definition": {"HTTP": "http://printer/"}},
+            {"Name": "c", "Type": "own", "Definition": {"TTL": "1s"}},
+        ]);
+        let service = json!({"Service": "print"});
+        let host = json!({"Node": "printer", "ID": id, "Address": "10.0.0.9", "Service": service, "Checks": checks});
+        self.put("/v1/catalog/register", &host);
+        for route in ["node", "node-services"] {
+            let read = |host: &str| self.get(&format!("/v1/catalog/{route}/{host}"));
+            assert_eq!(read(id), read("printer"), "{route}");
+        }
+        assert_eq!(self.get("/v1/catalog/service/print")[0]["ServiceMeta"], json!({}));
+        let checks = self.get("/v1/health/node/printer");
+        assert_eq!([0, 1, 2].map(|at| checks[at]["Type"].as_str()), ["http", "", "own"].map(Some));
     }
 
     /// Checks that an answer counts towards the memory limit for answers while its client does not read it.

@@ -6,12 +6,26 @@ use crate::go_format::json::Value;
 use crate::go_format::object::{JsonType, Members, Nanos, Object, Place, Wrong, nanos_or_empty};
 use konsul_state::{Check, CheckStatus, Node, Pairs, Service};
 use serde::Serialize;
+use serde::de::IgnoredAny;
 use serde_json::{Value as Schema, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Sorted by name, so that the same data results in the same row regardless of its order in the request.
 type Named<T> = BTreeMap<String, T>;
+
+/// The types of checks, each with the members that its definition has. The first match applies, as in Consul.
+const KINDS: [(&str, &[&str]); 9] = [
+    ("grpc", &["GRPC", "Interval"]),
+    ("http", &["HTTP", "Interval"]),
+    ("ttl", &["TTL"]),
+    ("tcp", &["TCP", "Interval"]),
+    ("udp", &["UDP", "Interval"]),
+    ("alias", &["AliasNode"]),
+    ("alias", &["AliasService"]),
+    ("docker", &["ScriptArgs", "DockerContainerID", "Interval"]),
+    ("script", &["ScriptArgs"]),
+];
 
 /// A host.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -215,6 +229,17 @@ impl Object<'_> for CheckBody {
 }
 
 impl CheckBody {
+    /// Takes the type from the definition, unless the client has named one.
+    pub(super) fn infer_kind(&mut self) {
+        if !self.kind.is_empty() {
+            return;
+        }
+        // An empty definition is not JSON.
+        let members: Named<IgnoredAny> = serde_json::from_str(&self.definition).unwrap_or_default();
+        let found = KINDS.iter().find(|(_, needed)| needed.iter().all(|name| members.contains_key(*name)));
+        found.map_or("", |(kind, _)| kind).clone_into(&mut self.kind);
+    }
+
     /// Converts to a row. The id defaults to the name.
     pub(crate) fn row(&self) -> Check<'_> {
         Check {

@@ -60,7 +60,8 @@ pub(crate) fn instance(out: &mut Vec<u8>, instance: &Instance<'_>, datacenter: &
     text(out, ",\"ServiceAddress\":", service.address);
     service_addresses(out, ",\"ServiceTaggedAddresses\":", service);
     weights(out, ",\"ServiceWeights\":", service);
-    optional_pairs(out, ",\"ServiceMeta\":", service.meta.as_ref());
+    // Unlike `Meta` of a service, this member is never `null` in Consul.
+    optional_pairs(out, ",\"ServiceMeta\":", Some(service.meta.as_ref().unwrap_or(&Pairs::new())));
     field(out, ",\"ServicePort\":", service.port.into());
     flag(out, ",\"ServiceEnableTagOverride\":", service.enable_tag_override);
     out.extend_from_slice(b",\"ServiceProxy\":{\"MeshGateway\":{},\"Expose\":{}},\"ServiceConnect\":{}");

@@ -55,7 +55,7 @@ const FILTER_OF_SERVICES: Param = Param::new(
     "Only services with an instance that satisfies this expression, with the tags of such instances.",
 );
 const SERVICE_NAME: Param = Param::new("service", "Name of the service.");
-const NODE_NAME: Param = Param::new("node", "Name of the host.");
+const NODE_NAME: Param = Param::new("node", "Name or id of the host.");
 
 const fn write(template: &'static str, summary: &'static str) -> RouteBuilder {
     RouteBuilder::write(Method::Put, template, summary).acl(Acl::CatalogWrite).params(&[DC, PRETTY])

@@ -44,6 +44,11 @@ pub(crate) enum What {
     ChecksInState { status: Option<CheckStatus>, is_any: bool },
 }
 
+/// Returns whether this name of a host can also be the id of one.
+fn is_id(name: &str) -> bool {
+    uuid::Uuid::try_parse(name).is_ok()
+}
+
 /// Returns the topic of a whole table.
 fn all(table: Watched) -> Topic {
     Topic::prefix(table, b"")
@@ -74,6 +79,9 @@ impl Lookup for CatalogLookup {
             What::Services if !self.depends_on_hosts() => vec![all(Watched::Services)],
             What::Services => vec![all(Watched::Services), all(Watched::Nodes)],
             What::Service { name } | What::Checked { name, .. } | What::ChecksOfService { name } => of_service(name),
+            What::Node { name } | What::NodeServices { name } if is_id(name) => {
+                vec![all(Watched::Nodes), all(Watched::Services)]
+            }
             What::Node { name } | What::NodeServices { name } => {
                 vec![Topic::key(Watched::Nodes, name.to_ascii_lowercase().as_bytes()), all(Watched::Services)]
             }
@@ -254,7 +262,8 @@ impl CatalogLookup {
         Ok(!self.choice.depends_on_hosts() || view.node(name)?.is_some_and(|row| self.choice.has_node(&row.value)))
     }
 
-    /// Writes a host with its services, or `unknown` if there is no such host. `around` has the brackets of an object or a list.
+    /// Writes the host with this name or id and its services, or `unknown` if there is none. `around` has the brackets of an object or a
+    /// list.
     fn node(
         &self,
         (name, unknown): (&str, &str),
@@ -263,10 +272,15 @@ impl CatalogLookup {
         guard: &Guard,
         page: &mut ResponseWriter,
     ) -> Result<(), Stop> {
-        let Some(node) = view.node(name)?.filter(|node| guard.shows_node(node.value.name)) else {
+        let node = match view.node(name)? {
+            None if is_id(name) => view.node_with_id(name)?,
+            named => named,
+        };
+        let Some(node) = node.filter(|node| guard.shows_node(node.value.name)) else {
             page.text(unknown);
             return Ok(());
         };
+        let name = node.value.name;
         if view.node_has_more_than(name, page.rows_max())? {
             return Err(Stop::TooMuch);
         }

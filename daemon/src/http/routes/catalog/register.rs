@@ -24,6 +24,7 @@ pub(super) async fn register(context: &Context, api_request: &ApiRequest<'_>, bo
         return Err(ApiError::refused(why));
     }
     member::keep_address(context, &mut request.node)?;
+    request.checks.iter_mut().chain(&mut request.check).for_each(CheckBody::infer_kind);
     let registration = request.registration();
     for check in &registration.checks {
         member::keep_check(context, registration.node.name, check.id).await?;

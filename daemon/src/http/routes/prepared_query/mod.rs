@@ -13,7 +13,7 @@ use crate::http::protocol::headers;
 use crate::http::protocol::upload::{self, Upload};
 use crate::http::read::query::{Answer, Large, Query, ReadResult};
 use crate::http::rights;
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder};
+use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, RequestBody, Route, RouteBuilder};
 use crate::http::routes::catalog::choice::NEAR;
 use crate::prepared_query::{self, QueryError, stored};
 use crate::telemetry::chain;
@@ -26,17 +26,15 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 pub(crate) const ROUTES: &[Route] = &[
-    RouteBuilder::get(
+    RouteBuilder::catalog(
         ONE,
         "Read a query; `/execute` after its name or id runs it, `/explain` shows it after replacements",
     )
     .acl(Acl::Read(Resource::Query))
-    .reads(Reads::Blocking)
     .params(&[QUERY, LIMIT, NEAR, DC, PRETTY])
     .handler(Handler::Query(read)),
-    RouteBuilder::get(ALL, "List the prepared queries")
+    RouteBuilder::catalog(ALL, "List the prepared queries")
         .acl(Acl::Read(Resource::Query))
-        .reads(Reads::Blocking)
         .params(&[DC, PRETTY])
         .handler(Handler::Query(|request| Ok(Arc::new(Stored { id: None, pretty: request.pretty() })))),
     RouteBuilder::write(Method::Post, ALL, "Create a query")
