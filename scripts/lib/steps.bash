@@ -96,7 +96,7 @@ step_shellcheck() {
   shellcheck --external-sources "${scripts[@]}" scripts/lib/*.bash scripts/tests/*.bats scripts/tests/*.bash packaging/tests/*.bash
 }
 step_python() {
-  local scripts typed=(scripts/bench-{agents,fleet} scripts/lib/*.py) ruff mypy
+  local scripts typed=(scripts/bench-{agents,fleet} scripts/lib/*.py daemon/tests/clients/{consul_differential.py,differential}) ruff mypy
   mapfile -t scripts < <(grep -lrs --exclude-dir=node_modules '^#!.*python3$' scripts grafana packaging runbooks daemon/tests)
   # shellcheck source=/dev/null
   . scripts/lib/moto.bash && ruff=$(python_environment "$PWD" ruff==0.17.8) && mypy=$(python_environment "$PWD" mypy==2.5.0) &&

@@ -1,0 +1,338 @@
+"""The differences that the manual names. Each has a phrase from its row in the manual, and a condition that is as narrow as possible."""
+
+import json
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from frame.cluster import ROOT
+
+from .compare import ABSENT, Difference
+
+MANUAL = ROOT / "daemon/docs"
+# Each row of this page needs a condition. The other pages also have differences that no generated call meets.
+OWN_PAGE = "compatibility.md"
+# Clients look for these texts.
+MATCHED_ERRORS = ("invalid session", "Invalid Session TTL", "Permission denied", "ACL not found", "Missing check", "is in critical state",
+                  "Missing node registration", "index is stale", "Session id")
+# Texts of the errors that only Konsul returns, and of those that only Consul returns.
+STRICTER = ("Invalid port", "Invalid check status: 'odd'", "Bad limit", "Invalid warning -1", "TTL must be > 0", 'Selector "Odd"')
+LAXER = ("must be a valid ipv", "Invalid Service Meta", "cannot toggle local mode", "only be resolved up by name",
+         "Invalid prepared query: Couldn't load metadata", "has an invalid name")
+WRONG_FAMILY = '"lan_ipv4": {"Address": "fd|"lan_ipv6": {"Address": "10'
+
+Condition = Callable[[Difference], object]
+
+
+@dataclass(frozen=True)
+class Known:
+    page: str
+    phrase: str
+    matches: Condition
+    # Whether the states may differ from now on, which ends the sequence.
+    changes_state: bool
+
+
+ALL: list[Known] = []
+
+
+def known(phrase: str, page: str = OWN_PAGE, changes_state: bool = False) -> Callable[[Condition], None]:
+    return lambda condition: ALL.append(Known(page, phrase, condition, changes_state))
+
+
+def explanation(difference: Difference) -> Known | None:
+    return next((one for one in ALL if one.matches(difference)), None)
+
+
+def rows(page: str) -> list[str]:
+    """Returns the rows, or the items, of the section of a page that lists its differences."""
+    section = (MANUAL / page).read_text().partition("\n## Differences from Consul\n")[2].partition("\n## ")[0]
+    return re.findall(r"(?m)^(?:\| (?!Consul \||Consul 1.8 \|).*|- .*(?:\n  .*)*)", section)
+
+
+def missing_in_manual() -> list[str]:
+    """Returns the phrases that no row has, and the rows that no condition has."""
+    phrases = [f"{one.page}: {one.phrase}" for one in ALL if not any(one.phrase in row for row in rows(one.page))]
+    return phrases + [row for row in rows(OWN_PAGE) if not any(one.phrase in row for one in ALL)]
+
+
+def asks(d: Difference, pattern: str) -> bool:
+    return bool(re.match(pattern, d.request.path))
+
+
+def after(d: Difference, pattern: str) -> bool:
+    """Returns whether the call of this step matches."""
+    return bool(re.search(pattern, str(d.calls[-1])))
+
+
+def ever(d: Difference, pattern: str) -> bool:
+    return any(re.search(pattern, str(call)) for call in d.calls)
+
+
+def this_step(d: Difference) -> str:
+    return f"step {len(d.steps)}"
+
+
+def statuses(d: Difference) -> tuple[int, int] | None:
+    return (d.consul.status, d.konsul.status) if d.where == "status" else None
+
+
+def is_refused(d: Difference) -> bool:
+    return min(d.consul.status, d.konsul.status) >= 400
+
+
+def texts(d: Difference) -> tuple[str, str]:
+    return json.dumps(d.consul.body), json.dumps(d.konsul.body)
+
+
+# Errors
+
+
+@known("words some errors differently")
+def wording(d: Difference) -> object:
+    is_error = is_refused(d) and (d.where.endswith("Errors[].What") or d.where == "body" and isinstance(d.in_consul, str))
+    return is_error and all(text in d.in_konsul for text in MATCHED_ERRORS if text in d.in_consul)
+
+
+@known("several mistakes")
+def precedence(d: Difference) -> object:
+    if not is_refused(d):
+        # The key has a lock delay, and the session is unknown.
+        return statuses(d) == (200, 500) and d.consul.body is False and "invalid session" in d.in_konsul
+    if d.request.path == "txn" and d.where != "status":
+        is_other_error = d.where == "body.Errors#elements" or d.where == "body.Errors[].What" and "Permission denied" in d.in_consul
+        return is_other_error and re.search("Permission denied|Must provide|unknown|[Ii]nvalid|Bad", "".join(texts(d)))
+    return statuses(d) in ((403, 400), (403, 500), (400, 403), (500, 403), (403, 404), (403, 409), (404, 403))
+
+
+@known("Errors have no reliable")
+def headers_of_errors(d: Difference) -> object:
+    return d.where.startswith("header.x-consul-") and is_refused(d) and not (d.consul.status == 404 and asks(d, "kv/"))
+
+
+@known("Reporting on an unknown check", "checks.md")
+def unknown_check(d: Difference) -> object:
+    return statuses(d) == (500, 404) and asks(d, "agent/check/(pass|warn|fail|update)/") and "Unknown check" in d.in_consul
+
+
+@known("an unknown service or check")
+def unknown_id(d: Difference) -> object:
+    return (statuses(d) in ((500, 200), (500, 404)) and asks(d, r"agent/\w+/(deregister|maintenance)/")
+            and re.search("Unknown (check|service)", d.in_consul))
+
+
+@known("Status 400 for a missing id")
+def bad_request(d: Difference) -> object:
+    return statuses(d) == (500, 400) and re.search("Missing service(ID| Name)|Invalid nearestn", d.in_konsul)
+
+
+@known("a port above 65535", changes_state=True)
+def stricter(d: Difference) -> object:
+    return d.where == "status" and re.search("|".join(STRICTER), d.in_konsul)
+
+
+@known("a tagged address of the wrong family", changes_state=True)
+def laxer(d: Difference) -> object:
+    return d.konsul.status == 200 and d.where == "status" and re.search("|".join(LAXER), d.in_consul)
+
+
+@known("invalid weights", changes_state=True)
+def weights(d: Difference) -> object:
+    is_of_catalog = after(d, '(catalog/register|txn) .*"Weights": {"Passing": (0, "Warning": 1|70000)')
+    return is_of_catalog and "Service" in d.row and re.search(r"\.(Weights\.Passing|ModifyIndex)$", d.where)
+
+
+@known("negative `LockDelay`")
+def lock_delay(d: Difference) -> object:
+    return d.where.endswith(".LockDelay") and d.in_consul < 0 == d.in_konsul
+
+
+@known("a query that is bound to a session", changes_state=True)
+def query_of_session(d: Difference) -> object:
+    return d.where in ("status", "body") and "cannot be bound to a session" in str(d.in_konsul)
+
+
+# The form of responses
+
+
+@known("no defined order")
+def order(d: Difference) -> object:
+    return d.where.endswith("#order") and asks(d, r"(acl/(tokens|roles|policies)|query|session/(list|node)|agent/health|catalog/services)")
+
+
+@known("no network coordinates", "catalog.md")
+def near(d: Difference) -> object:
+    return d.where == "body#order" and "near=" in d.request.path
+
+
+@known("an empty list or map")
+def null(d: Difference) -> object:
+    if d.in_consul in ([], "") and asks(d, "acl/polic|query/.*/explain"):
+        return d.in_konsul in (None, ABSENT)
+    return d.in_consul is None and d.in_konsul in ({}, [], ABSENT)
+
+
+@known("whether that changes `ModifyIndex`", changes_state=True)
+def null_or_empty(d: Difference) -> object:
+    is_one_rewritten = d.where.endswith(".ModifyIndex") and this_step(d) in (d.in_consul, d.in_konsul)
+    is_host_or_service = "Address" in d.row and d.row["CreateIndex"] != this_step(d)
+    # A real change would also be a difference in the member that has changed.
+    return is_one_rewritten and is_host_or_service and ever(d, r'(Meta|Addresses)": {}|"Tags": \[\]')
+
+
+@known("`konsul-version`")
+def members(d: Difference) -> object:
+    if d.request.method == "DNS":
+        return d.where.endswith("#elements") and set(d.in_consul) == {record for record in d.in_konsul if "konsul-version=" not in record}
+    return d.where.endswith("Meta.konsul-version") or d.row.get("ID") == "consul" and re.search(r"\.(Port|Meta\.\w+)$", d.where)
+
+
+@known("indexes of the catalog")
+def indexes_on_agent(d: Difference) -> object:
+    return asks(d, "agent/checks") and d.where.endswith("Index") and d.in_consul == "none"
+
+
+# Keys
+
+
+@known("`LockIndex` never goes back", "locks.md")
+def lock_index(d: Difference) -> object:
+    return d.where.endswith(".LockIndex") and d.in_konsul > d.in_consul
+
+
+@known("sets its `LockIndex` to 0", "locks.md", changes_state=True)
+def lock_index_reset(d: Difference) -> object:
+    if d.where in ("status", "body.Errors#elements") and asks(d, "txn"):
+        # The reset has changed the index, which a later operation compares.
+        is_stale = re.search("index is stale|failed index check", texts(d)[0])
+        return is_stale and after(d, r'"Verb": "(?:set|cas)", "Key": ("[^"]*").*"Key": \1') and ever(d, 'acquire=|"lock"')
+    is_reset = d.row.get("LockIndex") == 0 and d.in_consul == this_step(d)
+    return is_reset and d.where.endswith(".ModifyIndex") and ever(d, 'acquire=|"lock"')
+
+
+# Services and checks
+
+
+@known("keeps the old name and tags", changes_state=True)
+def tags_of_checks(d: Difference) -> object:
+    # Konsul also writes the check if the tags change between null and an empty list.
+    is_rewritten = d.where.endswith(".ModifyIndex") and d.in_konsul == this_step(d) != d.in_consul
+    is_of_check = "CheckID" in d.row and d.row["ServiceID"] and after(d, 'agent/service/register|"Service": ')
+    return is_of_check and (is_rewritten or re.search(r"\.Service(Name|Tags)", d.where))
+
+
+@known("ends its maintenance", changes_state=True)
+def maintenance(d: Difference) -> object:
+    if not (d.where == "body#elements" and asks(d, "health/node/") and after(d, "replace-existing-checks")):
+        return False
+    in_consul, in_konsul = ({check["CheckID"] for check in checks} for checks in (d.in_consul, d.in_konsul))
+    return in_consul < in_konsul and all(name.startswith("_service_maintenance:") for name in in_konsul - in_consul)
+
+
+@known("new output alone", changes_state=True)
+def output(d: Difference) -> object:
+    # If the status has changed, both have written the check.
+    is_unchanged = d.row.get("Type") == "ttl" and d.row["ModifyIndex"] != this_step(d)
+    return is_unchanged and d.where.endswith((".Output", ".ModifyIndex")) and after(d, "agent/check/(pass|warn|fail|update)/")
+
+
+@known("is registered again", changes_state=True)
+def registered_again(d: Difference) -> object:
+    is_old = d.row.get("Type") == "ttl" and d.row["CreateIndex"] != this_step(d)
+    can_move = after(d, "agent/check/register") or after(d, "agent/service/register") and ever(d, '"CheckID"|"ID": "service:')
+    return is_old and can_move and d.where.endswith((".Status", ".Output", ".ModifyIndex"))
+
+
+@known("gets another id", changes_state=True)
+def new_id(d: Difference) -> object:
+    return d.where.endswith("Node.CreateIndex") and after(d, r'"ID": "\d{8}-')
+
+
+@known("any `Datacenter`", changes_state=True)
+def datacenter_in_txn(d: Difference) -> object:
+    return asks(d, "txn") and d.where.endswith("Node.Datacenter") and d.in_consul == "dc2"
+
+
+@known("drops `TaggedAddresses`", changes_state=True)
+def tagged_addresses_in_txn(d: Difference) -> object:
+    return asks(d, "txn") and d.where.endswith("Service.TaggedAddresses") and d.in_consul == ABSENT
+
+
+@known("by its `ID`", changes_state=True)
+def node_by_id(d: Difference) -> object:
+    return asks(d, "txn") and after(d, '"Node": {"Verb": "get", "Node": {(?:(?!"Verb").)*"ID": "[^"]')
+
+
+@known("`cas` of a check", changes_state=True)
+def cas_of_check(d: Difference) -> object:
+    return (asks(d, "txn") and after(d, '"Check": {"Verb": "cas"') and re.search("Missing (node|service) registration", texts(d)[1])
+            and d.where in ("status", "body.Errors#elements"))
+
+
+@known("upper and lower case", "catalog.md")
+def case_on_agent(d: Difference) -> object:
+    if d.where.endswith(".Node") and isinstance(d.in_consul, str):
+        return d.in_consul.lower() == str(d.in_konsul).lower()
+    if asks(d, "query/Q/"):
+        return d.where.endswith(".Service") and d.in_consul == "Q"
+    return asks(d, r"agent/health/service/\w+/WEB") and d.consul.status == 404
+
+
+# Access control
+
+
+@known("Names of policies and roles", changes_state=True)
+def case_of_names(d: Difference) -> object:
+    return d.where == "status" and asks(d, "acl/") and (ever(d, "POLICY|ROLE") or asks(d, ".*/name/(POLICY|ROLE)"))
+
+
+@known("Rules for hosts, services", changes_state=True)
+def case_in_rules(d: Difference) -> object:
+    if d.request.token == "root" or not (ever(d, '"(H1|Web|Q)"') or asks(d, ".*/(H1|N1|WEB|Q)")):
+        return False
+    is_hidden = d.in_consul in (ABSENT, None) or d.where.endswith("#elements") and len(d.in_consul) < len(d.in_konsul)
+    return is_hidden or d.where == "status" and "Permission denied" in texts(d)[0] and d.konsul.status == 200
+
+
+@known("both names", changes_state=True)
+def replaced_service(d: Difference) -> object:
+    if statuses(d) == (200, 403) and asks(d, "agent/service/register|catalog/register"):
+        return after(d, '"CheckID"|"Checks?": .*"Name"')
+    return asks(d, "txn") and statuses(d) == (200, 409) and "Permission denied" in d.in_konsul and after(d, '"(Service|Check)": {"Verb"')
+
+
+@known("keeps a repeated identity", changes_state=True)
+def repeated_identity(d: Difference) -> object:
+    return d.where.endswith("Identities#elements") and d.in_konsul == d.in_consul * 2
+
+
+@known("an update that changes nothing", changes_state=True)
+def same_content(d: Difference) -> object:
+    return asks(d, "acl/") and d.where.endswith(".ModifyIndex") and d.in_consul == this_step(d) and after(d, r"PUT acl/\w+/<")
+
+
+@known("may not read has no result", changes_state=True)
+def hidden_in_txn(d: Difference) -> object:
+    is_read = asks(d, "txn") and d.request.token != "root" and after(d, '"Verb": "get"')
+    return is_read and (statuses(d) == (409, 200) or d.where.endswith("#elements") and len(d.in_konsul) < len(d.in_consul))
+
+
+@known("the stored service", changes_state=True)
+def check_in_txn(d: Difference) -> object:
+    return asks(d, "txn") and statuses(d) == (409, 200) and "Permission denied" in d.in_consul and after(d, '"Check": .*"ServiceID": "[^"]')
+
+
+# DNS
+
+
+@known("a type that the name has no record of")
+def type_of_node(d: Difference) -> object:
+    if d.request.method != "DNS" or asks(d, r"\w+\.addr\."):
+        return asks(d, r"\w+\.addr\.consul\?(?!A$)") and not d.konsul.body["answer"]
+    addresses = [record for record in d.consul.body["answer"] if not re.fullmatch(r"CNAME \S+ 0 ", record)]
+    return asks(d, r"\w+\.node\.") and d.consul.status == 0 and not addresses and not d.konsul.body["answer"]
+
+
+@known("prefer the tagged address")
+def tagged_address(d: Difference) -> object:
+    return d.request.method == "DNS" and ever(d, "lan_ipv" if asks(d, r".*\?(SRV|ANY|TXT)") else WRONG_FAMILY)
