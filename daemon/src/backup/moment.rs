@@ -5,7 +5,8 @@
 //! Otherwise entries may be missing, and an older state would be taken for the requested one.
 //!
 //! Entries have the time of a leader's clock, which may be wrong. Their cluster clock never goes back, so it shows which entries were
-//! accepted later than their leader's clock says. A moment in between is refused.
+//! accepted later than their leader's clock says. A moment in between is refused. The exception is a clock that was far behind and then
+//! returned, as after a start with an empty battery: it is the wrong one, and casts no doubt on the time before.
 
 use konsul_api::{archive::LOG_ENDS, time::rfc3339};
 use konsul_state::Times;
@@ -13,6 +14,8 @@ use konsul_state::Times;
 /// The clocks of successive leaders may differ by this much without any doubt about a moment. `konsulctl doctor` reports larger
 /// differences.
 const SKEW_MS: u64 = 3_000;
+/// Leaders may alternate whose clocks differ by hours, and either may be right. A clock that is further behind has lost its date.
+const BEHIND_MS_MAX: u64 = 24 * 3_600_000;
 
 /// The requested moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,6 +95,8 @@ pub(super) struct Search {
     lead_ms: u64,
     /// The first and last entry of which the times do not prove on which side of the moment they are.
     doubtful: Option<(u64, u64)>,
+    /// The first and last entry after the moment whose clock was far behind, unless the clock has returned since.
+    far_behind: Option<(u64, u64)>,
 }
 
 impl Search {
@@ -107,7 +112,16 @@ impl Search {
         }
         let reached = Reached { index, time_ms: accepted.wall_ms, beyond: 0 };
         let untimed = (accepted.wall_ms == 0).then_some(index);
-        Ok(Search { until, now_ms, reached, end: index, untimed, lead_ms: lead_ms(accepted), doubtful: None })
+        Ok(Search {
+            until,
+            now_ms,
+            reached,
+            end: index,
+            untimed,
+            lead_ms: lead_ms(accepted),
+            doubtful: None,
+            far_behind: None,
+        })
     }
 
     /// Examines the next entry of the log.
@@ -122,12 +136,8 @@ impl Search {
             (Until::Time(wanted_ms), Accepted::At(times)) => times.wall_ms > wanted_ms,
             (Until::Time(_), Accepted::Internal | Accepted::Unknown) | (Until::Everything, _) => false,
         };
-        if let (Until::Time(wanted_ms), Accepted::At(times), false) = (self.until, accepted, is_later) {
-            self.lead_ms = self.lead_ms.max(lead_ms(times));
-            let latest_ms = times.cluster_ms.saturating_add(self.lead_ms);
-            if self.reached.beyond > 0 || latest_ms > wanted_ms.saturating_add(SKEW_MS) {
-                self.doubtful = Some((self.doubtful.map_or(entry.index, |(first, _)| first), entry.index));
-            }
+        if let (Until::Time(wanted_ms), Accepted::At(times)) = (self.until, accepted) {
+            self.note_doubt(entry.index, times, wanted_ms);
         }
         if is_later || self.reached.beyond > 0 {
             self.reached.beyond += 1;
@@ -141,11 +151,32 @@ impl Search {
         }
     }
 
+    /// Records whether the times of this entry leave open on which side of the moment it is.
+    fn note_doubt(&mut self, index: u64, times: Times, wanted_ms: u64) {
+        if times.wall_ms > wanted_ms {
+            if lead_ms(times).saturating_add(SKEW_MS) >= self.lead_ms {
+                self.far_behind = None;
+            }
+            return;
+        }
+        self.lead_ms = self.lead_ms.max(lead_ms(times));
+        let latest_ms = times.cluster_ms.saturating_add(self.lead_ms);
+        let follows_later = self.reached.beyond > 0;
+        let entries = if follows_later && times.wall_ms.saturating_add(BEHIND_MS_MAX) < self.reached.time_ms {
+            &mut self.far_behind
+        } else if follows_later || latest_ms > wanted_ms.saturating_add(SKEW_MS) {
+            &mut self.doubtful
+        } else {
+            return;
+        };
+        *entries = Some((entries.map_or(index, |(first, _)| first), index));
+    }
+
     /// Decides at the end of the available log. `present` is the last entry that the cluster has applied by now, if known.
     pub(super) fn decide(self, present: Option<u64>) -> Result<Reached, Unknown> {
-        let Search { until, reached, end, untimed, doubtful, .. } = self;
+        let Search { until, reached, end, untimed, doubtful, far_behind, .. } = self;
         let ends = Err(Unknown::Ends { last: end, time_ms: reached.time_ms });
-        match (until, doubtful, untimed) {
+        match (until, doubtful.or(far_behind), untimed) {
             (Until::Index(wanted), _, _) if end < wanted => ends,
             (Until::Everything | Until::Index(_), _, _) => Ok(reached),
             (Until::Time(_), Some((first, last)), _) => Err(Unknown::Ambiguous { first, last }),

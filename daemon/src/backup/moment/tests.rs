@@ -96,3 +96,24 @@ fn a_time_in_the_future_is_not_used_for_its_entry() {
     assert_eq!((reached(35_000), reached(9_000)), (Ok(13), Ok(10)));
     assert_eq!(reached(25_000), Err(Unknown::Untimed { first: 12, last: 12 }));
 }
+
+#[test]
+fn a_clock_that_was_far_behind_and_has_returned_hides_no_earlier_moment() {
+    const YEAR_MS: u64 = 365 * 24 * 3_600_000;
+    let times = |year: u64, ms| Times { wall_ms: year * YEAR_MS + ms, cluster_ms: ms };
+    // The entries are ten seconds apart, and have the dates of these years.
+    let reached = |years: &[u64], ms| {
+        let mut search = Search::behind(0, times(50, 0), Until::Time(50 * YEAR_MS + ms), 51 * YEAR_MS)?;
+        for (index, year) in (1..).zip(years) {
+            search.add(Stamp { index, accepted: At(times(*year, index * 10_000)) });
+        }
+        search.decide(None).map(|reached| reached.index)
+    };
+    for wrong_year in [49, 0] {
+        let log = [50, 50, wrong_year, wrong_year, 50, 50];
+        assert_eq!((reached(&log, 15_000), reached(&log, 55_000)), (Ok(1), Ok(5)));
+        assert_eq!(reached(&log, 25_000), Err(Unknown::Ambiguous { first: 3, last: 4 }));
+        // Without the return, the first clock may be the wrong one.
+        assert_eq!(reached(&log[..4], 15_000), Err(Unknown::Ambiguous { first: 3, last: 4 }));
+    }
+}
