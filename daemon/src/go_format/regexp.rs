@@ -4,6 +4,7 @@
 
 use regex::{Regex, RegexBuilder};
 use regex_syntax::ast::{self, AssertionKind, Ast, ClassPerl, ClassPerlKind, ClassSetItem, Flag, Flags, Span};
+use regex_syntax::ast::{RepetitionKind, RepetitionRange};
 use std::convert::Infallible;
 
 /// The longest expression. No row of the state holds a longer one.
@@ -30,6 +31,37 @@ impl RegexpError {
     }
 }
 
+/// A compiled expression, with the cost of matching it.
+#[derive(Debug)]
+pub(crate) struct Pattern {
+    pub(crate) regex: Regex,
+    /// The number of its parts, with counted repetitions written out. A match may visit each of them for each byte.
+    pub(crate) parts: u64,
+}
+
+/// The parser limits the depth of this recursion.
+fn parts(tree: &Ast) -> u64 {
+    let sum = |trees: &[Ast]| trees.iter().map(parts).fold(0, u64::saturating_add);
+    let inside = match tree {
+        Ast::Repetition(repetition) => {
+            let times = match repetition.op.kind {
+                RepetitionKind::Range(
+                    RepetitionRange::Exactly(times)
+                    | RepetitionRange::AtLeast(times)
+                    | RepetitionRange::Bounded(_, times),
+                ) => times.max(1),
+                RepetitionKind::ZeroOrOne | RepetitionKind::ZeroOrMore | RepetitionKind::OneOrMore => 1,
+            };
+            parts(&repetition.ast).saturating_mul(times.into())
+        }
+        Ast::Group(group) => parts(&group.ast),
+        Ast::Alternation(alternation) => sum(&alternation.asts),
+        Ast::Concat(concat) => sum(&concat.asts),
+        _leaf => 0,
+    };
+    inside.saturating_add(1)
+}
+
 /// Compiles the expressions of one request, which share the limit of large classes.
 #[derive(Debug)]
 pub(crate) struct Compiler {
@@ -43,7 +75,12 @@ impl Compiler {
         Compiler { bytes_max, classes_left: LARGE_CLASSES_MAX }
     }
 
+    /// Compiles an expression for short texts.
     pub(crate) fn compile(&mut self, text: &str) -> Result<Regex, RegexpError> {
+        self.pattern(text).map(|pattern| pattern.regex)
+    }
+
+    pub(crate) fn pattern(&mut self, text: &str) -> Result<Pattern, RegexpError> {
         if text.len() > TEXT_BYTES_MAX {
             return Err(RegexpError::TooLarge);
         }
@@ -53,10 +90,11 @@ impl Compiler {
         let mut builder = RegexBuilder::new(&survey.rewritten(text));
         // The second limit is that of the cache for searches.
         builder.size_limit(self.bytes_max).dfa_size_limit(2 * self.bytes_max);
-        builder.build().map_err(|error| match error {
+        let regex = builder.build().map_err(|error| match error {
             regex::Error::CompiledTooBig(_) => RegexpError::TooLarge,
             other => RegexpError::invalid(&other),
-        })
+        })?;
+        Ok(Pattern { regex, parts: parts(&tree) })
     }
 }
 

@@ -112,3 +112,16 @@ fn the_catalog_outlives_its_leader_and_notices_members_that_are_down() {
     cluster.wait_healthy();
     cluster.assert_digests_equal();
 }
+
+#[test]
+fn a_filter_that_would_take_too_long_is_refused_and_a_usual_one_is_answered() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let check = json!({ "CheckID": "long", "Name": "long", "Notes": "a".repeat(60_000) });
+    register(node, &json!({ "Node": "outside", "Address": "10.1.1.1", "Check": check }));
+    let path = |pattern: &str| format!("/v1/health/node/outside?filter=Notes+matches+%22{pattern}%22");
+    // Its worst case is too long for a thread that serves requests.
+    assert_eq!(rows(node, &path("%5Ea%7B63%7D")).unwrap().len(), 1);
+    let refused = node.client().get(&path("a%7B5000%7Db")).unwrap();
+    assert!(refused.status == 500 && refused.text().contains("the filter takes too long"), "{refused}");
+}

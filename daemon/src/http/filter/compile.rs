@@ -2,9 +2,8 @@
 
 use super::fields::{Field, Kind};
 use super::parser::{Expression, Match, Operator};
-use crate::go_format::regexp::Compiler;
+use crate::go_format::regexp::{Compiler, Pattern};
 use crate::http::protocol::query::{parse_bool, quoted};
-use regex::Regex;
 
 /// The most comparisons in an expression. Each is evaluated for every element.
 const COMPARISONS_MAX: usize = 64;
@@ -49,7 +48,7 @@ pub(super) enum Operand {
     Text(String),
     Number(i64),
     Flag(bool),
-    Pattern(Box<Regex>),
+    Pattern(Box<Pattern>),
 }
 
 pub(super) fn compile(expression: Expression, fields: &'static [Field]) -> Result<Test, String> {
@@ -153,8 +152,8 @@ fn name(operator: Operator) -> &'static str {
     }
 }
 
-fn pattern(text: &str, patterns: &mut Compiler) -> Result<Regex, String> {
+fn pattern(text: &str, patterns: &mut Compiler) -> Result<Pattern, String> {
     patterns
-        .compile(text)
+        .pattern(text)
         .map_err(|why| format!("Failed to compile regular expression {}: {why}", quoted(text.as_bytes())))
 }

@@ -1,5 +1,6 @@
 //! Evaluates an expression on the JSON of an element.
 
+use super::budget::{Budget, TooSlow};
 use super::compile::{Comparison, Container, Operand, Step, Test};
 use super::fields::Kind;
 use super::parser::Operator;
@@ -8,30 +9,37 @@ use crate::http::protocol::query::parse_duration;
 use std::borrow::Cow;
 
 /// Returns whether the element passes the test.
-pub(super) fn holds(test: &Test, element: &[u8]) -> bool {
-    json::parse(element).is_ok_and(|element| passes(test, element))
+pub(super) fn holds(test: &Test, element: &[u8], budget: &mut Budget) -> Result<bool, TooSlow> {
+    json::parse(element).map_or(Ok(false), |element| passes(test, element, budget))
 }
 
-fn passes(test: &Test, element: Value<'_>) -> bool {
-    match test {
-        Test::Not(negated) => !passes(negated, element),
-        Test::All(all) => all.iter().all(|test| passes(test, element)),
-        Test::Any(any) => any.iter().any(|test| passes(test, element)),
-        Test::Compare(comparison) => comparison.holds(Some(element), &comparison.steps),
-    }
+fn passes(test: &Test, element: Value<'_>, budget: &mut Budget) -> Result<bool, TooSlow> {
+    Ok(match test {
+        Test::Not(negated) => !passes(negated, element, budget)?,
+        Test::All(all) => !any(all.iter().map(|test| Ok(!passes(test, element, budget)?)))?,
+        Test::Any(tests) => any(tests.iter().map(|test| passes(test, element, budget)))?,
+        Test::Compare(comparison) => comparison.holds(Some(element), &comparison.steps, budget)?,
+    })
+}
+
+/// Stops at the first result that is true or an error.
+fn any(mut results: impl Iterator<Item = Result<bool, TooSlow>>) -> Result<bool, TooSlow> {
+    results.find(|result| *result != Ok(false)).unwrap_or(Ok(false))
 }
 
 impl Comparison {
     /// Evaluates the comparison. `value` is where the steps begin; `None` means that it is empty and therefore not in the JSON.
-    fn holds(&self, value: Option<Value<'_>>, steps: &[Step]) -> bool {
-        let Some((step, rest)) = steps.split_first() else { return self.holds_for(value) };
+    fn holds(&self, value: Option<Value<'_>>, steps: &[Step], budget: &mut Budget) -> Result<bool, TooSlow> {
+        let Some((step, rest)) = steps.split_first() else { return self.holds_for(value, budget) };
         match step.of {
-            Container::Records => elements(value).any(|element| self.holds(member(Some(element), &step.name), rest)),
-            Container::Record => self.holds(member(value, &step.name), rest),
+            Container::Records => {
+                any(elements(value).map(|element| self.holds(member(Some(element), &step.name), rest, budget)))
+            }
+            Container::Record => self.holds(member(value, &step.name), rest, budget),
             Container::Map => match member(value, &step.name) {
                 // An absent value equals nothing and contains nothing, so only negated comparisons hold.
-                None => self.is_negated(),
-                found => self.holds(found, rest),
+                None => Ok(self.is_negated()),
+                found => self.holds(found, rest, budget),
             },
         }
     }
@@ -43,17 +51,17 @@ impl Comparison {
         }
     }
 
-    fn holds_for(&self, value: Option<Value<'_>>) -> bool {
-        match self.operator {
+    fn holds_for(&self, value: Option<Value<'_>>, budget: &mut Budget) -> Result<bool, TooSlow> {
+        Ok(match self.operator {
             Operator::Equal => self.is_equal(value),
             Operator::NotEqual => !self.is_equal(value),
             Operator::In => self.is_in(value),
             Operator::NotIn => !self.is_in(value),
-            Operator::Matches => self.matches(value),
-            Operator::NotMatches => !self.matches(value),
+            Operator::Matches => self.matches(value, budget)?,
+            Operator::NotMatches => !self.matches(value, budget)?,
             Operator::IsEmpty => is_empty(value),
             Operator::IsNotEmpty => !is_empty(value),
-        }
+        })
     }
 
     fn is_equal(&self, value: Option<Value<'_>>) -> bool {
@@ -74,9 +82,9 @@ impl Comparison {
         }
     }
 
-    fn matches(&self, value: Option<Value<'_>>) -> bool {
-        let Operand::Pattern(pattern) = &self.operand else { return false };
-        pattern.is_match(&String::from_utf8_lossy(&string(value)))
+    fn matches(&self, value: Option<Value<'_>>, budget: &mut Budget) -> Result<bool, TooSlow> {
+        let Operand::Pattern(pattern) = &self.operand else { return Ok(false) };
+        budget.is_match(pattern, &String::from_utf8_lossy(&string(value)))
     }
 }
 

@@ -3,11 +3,13 @@
 //! An expression is checked against the known fields before any element is read. Then it is evaluated on the JSON of
 //! each element, so it sees the same values as the client.
 
+mod budget;
 mod compile;
 mod evaluate;
 mod fields;
 mod parser;
 
+pub(crate) use budget::{Budget, MATCHING_MAX, TooSlow};
 pub(crate) use fields::{CHECK, CHECKED_INSTANCE, Field, INSTANCE, LOGIN, MEMBER, NODE, SERVICE};
 
 use crate::http::context::ApiRequest;
@@ -62,9 +64,9 @@ impl Filter {
         Ok(Filter { text: text.into(), test: Arc::new(test) })
     }
 
-    /// Returns whether this element, as JSON, belongs to the response.
-    pub(crate) fn accepts(&self, element: &[u8]) -> bool {
-        evaluate::holds(&self.test, element)
+    /// Returns whether this element, as JSON, belongs to the response. All elements of a response share one budget.
+    pub(crate) fn accepts(&self, element: &[u8], budget: &mut Budget) -> Result<bool, TooSlow> {
+        evaluate::holds(&self.test, element, budget)
     }
 }
 
@@ -72,6 +74,7 @@ impl Filter {
 mod tests {
     use super::*;
     use crate::mangled::survive;
+    use std::time::Duration;
 
     const ELEMENT: &[u8] = br#"{"Node":{"Node":"n1","Meta":{"env":"prod","rack":""},"TaggedAddresses":null},
         "Service":{"ID":"web1","Service":"web","Tags":["v1","primary"],"Port":8080,"EnableTagOverride":true,
@@ -80,7 +83,8 @@ mod tests {
             {"CheckID":"http","Status":"critical","Definition":{"Interval":"10s"}}]}"#;
 
     fn accepts(text: &str) -> bool {
-        Filter::new(text, CHECKED_INSTANCE).unwrap_or_else(|why| panic!("{text}: {why}")).accepts(ELEMENT)
+        let filter = Filter::new(text, CHECKED_INSTANCE).unwrap_or_else(|why| panic!("{text}: {why}"));
+        filter.accepts(ELEMENT, &mut Budget::new(Duration::MAX)).unwrap()
     }
 
     #[test]
@@ -177,12 +181,31 @@ mod tests {
     }
 
     #[test]
+    fn a_match_whose_worst_case_exceeds_the_budget_does_not_begin() {
+        let element = format!(r#"{{"Node":"{}"}}"#, "a".repeat(60_000));
+        let accepts =
+            |text| Filter::new(text, NODE).unwrap().accepts(element.as_bytes(), &mut Budget::new(MATCHING_MAX));
+        assert_eq!(accepts(r"Node matches `^\w{1,63}`"), Ok(true));
+        for text in ["Node matches `a[ab]{2000}c`", "not Node matches `(a{1,50}){50,}c` or Node != b"] {
+            assert_eq!(accepts(text), Err(TooSlow), "{text}");
+        }
+    }
+
+    #[test]
+    fn many_quick_matches_use_up_the_budget() {
+        let filter = Filter::new("Node.Node matches x", CHECKED_INSTANCE).unwrap();
+        let mut budget = Budget::new(Duration::from_micros(100));
+        assert_eq!(filter.accepts(ELEMENT, &mut budget), Ok(false));
+        assert!((0..1_000_000).any(|_| filter.accepts(ELEMENT, &mut budget).is_err()));
+    }
+
+    #[test]
     fn a_mangled_expression_is_refused_without_a_panic() {
         let samples =
             ["not (Service.Meta[\"a\"] == `b` and 3 in Service.Tags) or Node.Node matches \"^x\"", "a == \"\\u00e9\""];
         survive(&samples.map(|text| text.as_bytes().to_vec()), |bytes| {
             if let Ok(filter) = Filter::new(&String::from_utf8_lossy(bytes), CHECKED_INSTANCE) {
-                filter.accepts(ELEMENT);
+                filter.accepts(ELEMENT, &mut Budget::new(Duration::MAX)).unwrap();
             }
         });
     }

@@ -3,7 +3,7 @@
 
 use super::{encoded, marked};
 use crate::http::context::ApiRequest;
-use crate::http::filter::{Filter, MEMBER};
+use crate::http::filter::{Budget, Filter, MATCHING_MAX, MEMBER};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::nothing;
 use crate::http::servers::AgentContext;
@@ -67,7 +67,17 @@ pub(super) async fn members(context: AgentContext<'_>, request: &ApiRequest<'_>)
     if !request.query.text("wan").is_empty() {
         members.iter_mut().for_each(|member| member.name = format!("{}.{}", member.name, request.datacenter));
     }
-    members.retain(|member| filter.as_ref().is_none_or(|filter| filter.accepts(&encoded(member))));
     members.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(marked(request.serialized(&members), &guard))
+    let Some(filter) = filter else { return Ok(marked(request.serialized(&members), &guard)) };
+    let write = move || {
+        let mut budget = Budget::new(MATCHING_MAX);
+        let mut accepted = Vec::new();
+        for member in members {
+            if filter.accepts(&encoded(&member), &mut budget)? {
+                accepted.push(member);
+            }
+        }
+        Ok(encoded(&accepted))
+    };
+    Ok(marked(request.written(context.workers, write).await?, &guard))
 }

@@ -11,7 +11,7 @@ use crate::acl::Guard;
 use crate::checks::{CheckDefinition, ChecksError, OwnRows, ServiceDefinition};
 use crate::http::change::Report;
 use crate::http::context::ApiRequest;
-use crate::http::filter::{Field, Filter};
+use crate::http::filter::{Budget, Field, Filter, MATCHING_MAX};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
@@ -153,8 +153,11 @@ async fn by_id(
     let judge = guard.clone();
     let write = move || {
         let mut out = vec![b'{'];
+        let mut budget = Budget::new(MATCHING_MAX);
         for (id, element) in elements(&own, &judge)? {
-            if filter.as_ref().is_some_and(|filter| !filter.accepts(&element)) {
+            if let Some(filter) = &filter
+                && !filter.accepts(&element, &mut budget)?
+            {
                 continue;
             }
             if out.len() > 1 {

@@ -1,7 +1,7 @@
 //! Shared code for queries of the catalog and of sessions: an index that is cheap to read, and a response that is written element by element.
 
 use crate::acl::{Denied, Guard};
-use crate::http::filter::Filter;
+use crate::http::filter::{Budget, Filter, MATCHING_MAX};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json;
@@ -12,6 +12,7 @@ use konsul_state::{Index, StateError, View};
 use serde::Serialize;
 use std::fmt::Debug;
 use std::hash::Hash;
+use std::time::Duration;
 
 /// Bounds for one read.
 #[derive(Debug, Clone, Copy)]
@@ -20,11 +21,13 @@ pub(crate) struct Limit {
     pub(crate) rows: usize,
     /// Bytes of JSON, including elements that a filter has rejected.
     pub(crate) bytes: usize,
+    /// Time for the regular expressions of a filter.
+    pub(crate) matching: Duration,
 }
 
 /// The bounds for reads on the threads that serve requests. JSON takes four times the memory of the rows it is made from.
-const AT_ONCE: Limit = Limit { rows: 1_000, bytes: 4 * PIECE_BYTES };
-const EVERYTHING: Limit = Limit { rows: usize::MAX, bytes: usize::MAX };
+const AT_ONCE: Limit = Limit { rows: 1_000, bytes: 4 * PIECE_BYTES, matching: Duration::from_millis(5) };
+const EVERYTHING: Limit = Limit { rows: usize::MAX, bytes: usize::MAX, matching: MATCHING_MAX };
 
 /// The reason why a response is incomplete.
 #[derive(Debug)]
@@ -105,7 +108,7 @@ impl<L: Lookup> LookupQuery<L> {
         limit: Limit,
         limits: &LiveLimits,
     ) -> Result<Option<Answer>, ApiError> {
-        let mut page = ResponseWriter { out: Vec::new(), limit, refused_bytes: 0 };
+        let mut page = ResponseWriter { out: Vec::new(), limit, refused_bytes: 0, budget: Budget::new(limit.matching) };
         match self.lookup.write(view, guard, &mut page) {
             Ok(()) => {}
             Err(Stop::TooMuch) => return Ok(None),
@@ -124,6 +127,7 @@ pub(crate) struct ResponseWriter {
     limit: Limit,
     /// Bytes of JSON that a filter has rejected.
     refused_bytes: usize,
+    budget: Budget,
 }
 
 impl ResponseWriter {
@@ -165,7 +169,9 @@ impl ResponseWriter {
         }
         let element = self.out.len();
         write(&mut self.out);
-        if filter.is_some_and(|filter| !filter.accepts(&self.out[element..])) {
+        if let Some(filter) = filter
+            && !self.is_accepted(filter, element)?
+        {
             self.refused_bytes += self.out.len() - start;
             self.out.truncate(start);
         }
@@ -183,10 +189,18 @@ impl ResponseWriter {
     pub(crate) fn accepts(&mut self, filter: &Filter, write: impl FnOnce(&mut Vec<u8>)) -> Result<bool, Stop> {
         let start = self.out.len();
         write(&mut self.out);
-        let is_accepted = filter.accepts(&self.out[start..]);
+        let is_accepted = self.is_accepted(filter, start)?;
         self.refused_bytes += self.out.len() - start;
         self.out.truncate(start);
         self.check().map(|()| is_accepted)
+    }
+
+    /// Evaluates the filter on the element that begins at `start`, unless the element already exceeds the limit.
+    fn is_accepted(&mut self, filter: &Filter, start: usize) -> Result<bool, Stop> {
+        self.check()?;
+        filter.accepts(&self.out[start..], &mut self.budget).map_err(|error| {
+            if self.limit.matching < MATCHING_MAX { Stop::TooMuch } else { Stop::Refused(error.to_string().into()) }
+        })
     }
 
     fn check(&self) -> Result<(), Stop> {

@@ -3,7 +3,7 @@
 use super::method;
 use crate::go_format::object::{self, Members, Object};
 use crate::http::context::{ApiRequest, Context};
-use crate::http::filter::{Filter, LOGIN};
+use crate::http::filter::{Budget, Filter, LOGIN, MATCHING_MAX};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
 use crate::http::routes::acl::{absent, answered, change, current, id_in_path, id_text, listed, text};
@@ -55,10 +55,11 @@ pub(super) struct Bound {
 /// Returns what the binding rules of this auth method grant to a client with these claims.
 pub(super) fn bound(view: &View, method: &str, identity: &Value) -> Result<Vec<Bound>, ApiError> {
     let element = identity.to_string();
+    let mut budget = Budget::new(MATCHING_MAX);
     let mut all = Vec::new();
     for row in view.acl_bindings()?.iter().filter(|row| row.value.method == method) {
         let AclBinding { selector, to, name, .. } = row.value;
-        if !selector.is_empty() && !self::selector(selector)?.accepts(element.as_bytes()) {
+        if !selector.is_empty() && !self::selector(selector)?.accepts(element.as_bytes(), &mut budget)? {
             continue;
         }
         let parts = parts(name).map_err(|why| ApiError::refused(format!("cannot compute bind name: {why}")))?;
@@ -224,7 +225,8 @@ mod tests {
     #[test]
     fn selectors_are_about_claims() {
         let identity = json!({ "value": { "team": "web" }, "list": { "groups": ["ops"] } }).to_string();
-        let accepts = |text| selector(text).unwrap().accepts(identity.as_bytes());
+        let accepts =
+            |text| selector(text).unwrap().accepts(identity.as_bytes(), &mut Budget::new(MATCHING_MAX)).unwrap();
         for text in ["value.team == web", "ops in list.groups", "\"team\" in value", "\"none\" not in value"] {
             assert!(accepts(text), "{text}");
         }
