@@ -50,6 +50,11 @@ impl Batch<'_> {
         self.apply_any(index, command).map(drop)
     }
 
+    /// Returns the log index that the state has reached, with the commands of this batch.
+    pub fn applied(&self) -> Index {
+        self.applied
+    }
+
     /// Returns the memory that the results of the applied transactions use. The more it is, the sooner the caller should end the batch.
     pub fn result_bytes(&self) -> usize {
         self.result_bytes

@@ -109,6 +109,10 @@ impl StateStore {
         let mut resumed = Instant::now();
         let mut took = Duration::ZERO;
         let mut batch = store.batch()?;
+        // An old page at the root of the file shows an earlier state, which matches its own checksum.
+        if batch.applied() < self.watches.applied() {
+            return Err(StateError::Damaged { what: "it has lost its last commits" });
+        }
         let mut next = 0..fewer(run.len(), failed);
         let (last, outcomes) = loop {
             let Applied { last, outcomes, has_membership } = self.apply_each(&mut batch, &run[next.clone()])?;
