@@ -163,6 +163,7 @@ fn a_leader_with_a_frozen_disk_hands_over_and_its_disk_is_named() {
     let (leader, other) = (&cluster.nodes[cluster.leader()], &cluster.nodes[cluster.followers()[0]]);
     let frozen = mount::freeze(leader.data_dir.parent().unwrap());
     leader.wait_log(&["leadership was transferred to a member with a faster disk"]);
+    cluster.assert_invariants(&[cluster.position(&leader.name)]);
     // The former leader forwards the writes of its clients.
     wait_written(&cluster, "a");
     let (code, reasons) = leader.ready().unwrap();

@@ -1,13 +1,16 @@
-//! Clients record their operations and the answers while leaders are killed, paused and isolated. For each key, the history must be that of
-//! a single register. The checker itself is tested too: it must reject a history with one stale read.
+//! Clients record their operations and the answers while leaders are killed, paused and isolated, and while their disks fail. For each key,
+//! the history must be that of a single register. The checker itself is tested too: it must reject a history with one stale read.
 
+use crate::support::cluster::Disk;
+use crate::support::flood::flood;
 use crate::support::history::{Event, Op, Ret, Value, check};
 use crate::support::wait::so;
 use crate::support::workload::{PAUSE, outcome};
-use crate::support::{Cluster, Failed, Http, Options, Outcome, Reply, Timing, Writers, net, wait_until};
+use crate::support::{Cluster, Failed, Http, Options, Outcome, Reply, Timing, Writers, mount, net, skip, wait_until};
 use konsul_api::kv::KvEntry;
 use konsul_api::session::SessionCreated;
 use rand::rngs::SmallRng;
+use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -139,34 +142,70 @@ fn client(nodes: &[SocketAddr], number: usize, seed: u64, shared: &Shared) -> Ve
     events
 }
 
-/// Kills, pauses and, if the network can be cut, isolates one leader after the other.
-fn trouble(cluster: &Cluster, recording: &Recording) {
-    for round in 0..6 {
-        // A period without faults.
-        recording.wait_progress(300);
-        let leader = cluster.leader();
-        let others: Vec<_> = cluster.nodes.iter().enumerate().filter(|(at, _)| *at != leader).map(|(_, n)| n).collect();
-        let node = &cluster.nodes[leader];
-        match round % 3 {
-            0 => {
-                node.kill9();
-                cluster.leader_among(&others);
-                node.start();
-            }
-            1 => {
-                node.pause();
-                cluster.leader_among(&others);
-                node.resume();
-            }
-            _ => {
-                let Some(net) = &cluster.net else { continue };
-                net.isolate(&[leader + 1]);
-                cluster.leader_among(&others);
-                net.heal();
-            }
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    Kill,
+    Pause,
+    Isolation,
+    /// The node is stopped meanwhile, because a running one may return damaged records until its next check.
+    DamagedState,
+    SlowDisk,
+    FrozenDisk,
+    FailedCommit,
+}
+
+/// Causes a fault of the leader, checks the invariants while it lasts, and repairs it.
+fn trouble(cluster: &Cluster, recording: &Recording, fault: Fault) {
+    let leader = cluster.leader();
+    let node = &cluster.nodes[leader];
+    println!("{fault:?} of {}", node.name);
+    let disk = node.data_dir.parent().unwrap();
+    let wait_replaced = || {
+        cluster.leader_among(&cluster.but(&[leader]));
+        cluster.assert_invariants(&[leader]);
+    };
+    match fault {
+        Fault::Kill => {
+            node.kill9();
+            wait_replaced();
+            node.start();
         }
-        cluster.wait_healthy();
+        Fault::Pause => {
+            node.pause();
+            wait_replaced();
+            node.resume();
+        }
+        Fault::Isolation => {
+            cluster.net().isolate(&[leader + 1]);
+            wait_replaced();
+            cluster.net().heal();
+        }
+        Fault::DamagedState => {
+            let older = std::fs::read(node.state_file()).unwrap();
+            node.terminate();
+            node.damage_state(&older, recording.seed);
+            node.start();
+            cluster.assert_invariants(&[leader]);
+        }
+        Fault::SlowDisk => {
+            let _slow = mount::slow_down(disk);
+            recording.wait_progress(50);
+            cluster.assert_invariants(&[leader]);
+        }
+        Fault::FrozenDisk => {
+            let _frozen = mount::freeze(disk);
+            wait_replaced();
+        }
+        Fault::FailedCommit => {
+            let file = node.state_file();
+            mount::set_immutable(&file, true);
+            assert_eq!(node.ended().code(), Some(1));
+            wait_replaced();
+            mount::set_immutable(&file, false);
+            node.start();
+        }
     }
+    cluster.wait_healthy();
 }
 
 /// Running clients, whose history is checked at the end.
@@ -231,19 +270,32 @@ const IMPATIENT: &str = "hold = \"1s\"\npropose_timeout = \"1s\"";
 
 #[test]
 fn a_recorded_history_is_linearizable() {
-    let net = net::missing();
-    if let Some(why) = &net {
-        crate::support::skip(&format!("the part with partitions: {why}"));
+    let has_net = net::missing().inspect(|why| skip(&format!("the part with partitions: {why}"))).is_none();
+    let has_disks = mount::missing().inspect(|why| skip(&format!("the part with disks: {why}"))).is_none();
+    let mut faults = vec![Fault::Kill, Fault::Kill, Fault::Pause, Fault::Pause, Fault::DamagedState];
+    if has_net {
+        faults.extend([Fault::Isolation; 2]);
+    }
+    if has_disks {
+        faults.extend([Fault::SlowDisk, Fault::FrozenDisk, Fault::FailedCommit]);
     }
     let cluster = Cluster::with(Options {
         nodes: 3,
         raft: IMPATIENT,
-        net: net.is_none(),
+        net: has_net,
+        disk: if has_disks { Disk::Each(mount::ext4) } else { Disk::Plain },
         timing: Timing::Lan,
         ..Options::default()
     });
     let recording = Recording::start(&cluster.addresses());
-    trouble(&cluster, &recording);
+    let flood = flood(&cluster.addresses());
+    faults.shuffle(&mut SmallRng::seed_from_u64(recording.seed));
+    for fault in faults {
+        // A period without faults.
+        recording.wait_progress(200);
+        trouble(&cluster, &recording, fault);
+    }
+    drop(flood);
     recording.judge(1000);
     cluster.assert_digests_equal();
 }

@@ -21,10 +21,6 @@ fn five() -> Option<Cluster> {
 }
 
 impl Cluster {
-    fn but(&self, away: &[usize]) -> Vec<&Node> {
-        self.nodes.iter().enumerate().filter(|(at, _)| !away.contains(at)).map(|(_, node)| node).collect()
-    }
-
     /// Heals the network, and checks that all nodes follow one leader and have every acknowledged write and the same state.
     fn heals(&self, storms: Vec<(&'static str, Writers)>, recording: Recording) {
         self.net().heal();
@@ -76,6 +72,7 @@ fn an_old_leader_in_a_minority_of_two_never_acknowledges_beside_the_new_one() {
     wait_refuses(&cluster.nodes[old], cut);
     let new = cluster.leader_among(&majority);
     assert!(!minority.contains(&new));
+    cluster.assert_invariants(&minority);
     there.wait_progress(100);
     here.wait_failures(12);
     assert_eq!(cluster.nodes[old].ready().unwrap().0, 503);
@@ -117,6 +114,7 @@ fn a_leader_that_cannot_be_heard_or_cannot_hear_gives_way() {
         wait_refuses(&cluster.nodes[old], cut);
         let new = cluster.leader_among(&cluster.but(&[old]));
         assert_ne!(new, old);
+        cluster.assert_invariants(&[old]);
         storm.wait_progress(50);
         recording.wait_progress(50);
         cluster.net().heal();

@@ -25,9 +25,19 @@ pub(crate) fn archive(node: &Node, query: &str) -> (ArchiveFacts, Vec<u8>) {
 
 /// Verifies an archive with the daemon's program, as `konsulctl snapshot verify` does.
 pub(crate) fn verify(dir: &Path, bytes: &[u8]) -> VerifyAnswer {
+    examine(dir, bytes, "verify", &[])
+}
+
+/// Returns the keys below a prefix in an archive, as the daemon's program reads them.
+pub(crate) fn keys(dir: &Path, bytes: &[u8], prefix: &str) -> Vec<serde_json::Value> {
+    examine(dir, bytes, "keys", &[prefix])
+}
+
+fn examine<T: serde::de::DeserializeOwned>(dir: &Path, bytes: &[u8], verb: &str, args: &[&str]) -> T {
     let path = dir.join("archive.kbs");
     std::fs::write(&path, bytes).unwrap();
-    let output = Command::new(env!("CARGO_BIN_EXE_konsuld")).args(["archive", "verify"]).arg(&path).output().unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_konsuld")).args(["archive", verb]).arg(&path).args(args).output();
+    let output = output.unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
 }

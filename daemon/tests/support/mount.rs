@@ -1,11 +1,14 @@
 //! File systems for single tests: small ones, and one that simulates power cuts.
 
+use super::repeated::Repeated;
 use super::wait::{so, wait_until};
+use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use rustix::ioctl::{Getter, Setter, ioctl};
 use rustix::process::geteuid;
 use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 /// Returns the reason if this machine does not allow mounts.
 pub(crate) fn missing() -> Option<String> {
@@ -59,6 +62,23 @@ impl Drop for Frozen {
     fn drop(&mut self) {
         run("fsfreeze", &["--unfreeze", text(&self.0)]).unwrap();
     }
+}
+
+/// Makes writes wait for up to a quarter of a second, until the result is dropped.
+pub(crate) fn slow_down(dir: &Path) -> Repeated {
+    let dir = dir.to_owned();
+    Repeated::start(Duration::from_millis(50), move || {
+        let _frozen = freeze(&dir);
+        std::thread::sleep(Duration::from_millis(250));
+    })
+}
+
+/// Makes all writes to a file on ext4 fail, also through open descriptors, or lets them succeed again.
+pub(crate) fn set_immutable(path: &Path, is_immutable: bool) {
+    let file = File::open(path).unwrap();
+    let mut flags = ioctl_getflags(&file).unwrap();
+    flags.set(IFlags::IMMUTABLE, is_immutable);
+    ioctl_setflags(&file, flags).unwrap();
 }
 
 fn mount_ext4(dir: &Path) {

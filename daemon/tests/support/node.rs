@@ -137,6 +137,22 @@ impl Node {
         status
     }
 
+    /// Starts the process and waits until it is ready. If it ends before, starts it once more, as a service manager would.
+    pub(crate) fn start_with_retry(&self) {
+        self.start();
+        let has_ended = wait_until(&format!("{} is ready or ends", self.name), || {
+            if self.child.lock().unwrap().as_mut().unwrap().try_wait().unwrap().is_some() {
+                return Ok(true);
+            }
+            let (code, reasons) = self.ready()?;
+            if code == 200 { Ok(false) } else { Err(format!("{reasons:?}")) }
+        });
+        if has_ended {
+            self.ended();
+            self.start();
+        }
+    }
+
     /// Removes everything except the configuration.
     pub(crate) fn wipe(&self) {
         assert!(!self.is_running());

@@ -2,22 +2,18 @@
 
 use super::{build_snapshot, flip, put};
 use crate::support::workload::read_all;
-use crate::support::{Cluster, Node, Options};
-use rand::rngs::SmallRng;
-use rand::{Rng, RngExt, SeedableRng};
+use crate::support::{Cluster, Node, Options, archives};
 use serde_json::json;
 use std::fs;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
-use std::path::PathBuf;
 
 const MARKER: &[u8] = b"this value will be damaged";
-const PAGE_BYTES: usize = 4096;
 
-/// Returns the file of the state, whose directory changes with each rebuild.
-fn state_file(node: &Node) -> PathBuf {
-    let files = fs::read_dir(&node.state_dir).unwrap().map(|entry| entry.unwrap().path().join("data.mdb"));
-    let [file] = files.filter(|file| file.exists()).collect::<Vec<_>>().try_into().unwrap();
-    file
+/// Returns the seeds of the damages. `KONSUL_TEST_DAMAGES` sets their number.
+fn seeds(default: u64) -> Range<u64> {
+    0..std::env::var("KONSUL_TEST_DAMAGES").map_or(default, |count| count.parse().unwrap())
 }
 
 /// Writes 64 keys with flags that tell the rounds apart.
@@ -34,38 +30,19 @@ fn listing(node: &Node) -> String {
     node.get("/v1/kv/k/?recurse").unwrap().text()
 }
 
-/// Damages one page in one of five ways. `older` is the same file at an earlier time.
-fn damage(content: &mut Vec<u8>, older: &[u8], seed: u64) {
-    let mut rng = SmallRng::seed_from_u64(seed);
-    let start = rng.random_range(0..content.len().min(older.len()) / PAGE_BYTES) * PAGE_BYTES;
-    let page = start..start + PAGE_BYTES;
-    match seed % 5 {
-        0 => content[page].fill(0),
-        1 => rng.fill_bytes(&mut content[page]),
-        2 => content[rng.random_range(page)] ^= 1 << rng.random_range(0..8),
-        3 => content[page.clone()].copy_from_slice(&older[page]),
-        _ => content.truncate(start),
-    }
-}
-
-/// `KONSUL_TEST_DAMAGES` sets the number of seeds.
 #[test]
 fn a_stopped_node_gives_no_wrong_response_after_any_damage_of_its_state() {
-    let seeds = std::env::var("KONSUL_TEST_DAMAGES").map_or(10, |count| count.parse().unwrap());
     // With a single node, no other node can notice or repair it.
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     (0..8).for_each(|round| write_keys(node, round));
     build_snapshot(node);
-    for seed in 0..seeds {
-        let older = fs::read(state_file(node)).unwrap();
+    for seed in seeds(10) {
+        let older = fs::read(node.state_file()).unwrap();
         write_keys(node, 8 + seed);
         let expected = listing(node);
         node.terminate();
-        let path = state_file(node);
-        let mut content = fs::read(&path).unwrap();
-        damage(&mut content, &older, seed);
-        fs::write(path, content).unwrap();
+        node.damage_state(&older, seed);
         node.start();
         assert!(listing(node) == expected, "seed {seed}");
     }
@@ -83,7 +60,7 @@ fn an_intact_state_is_kept_and_a_damaged_one_is_rebuilt_after_a_stop_or_a_kill()
     assert!(!node.log_text().contains("is rebuilt"), "{}", node.log_text());
     for end in [Node::terminate, Node::kill9] {
         end(node);
-        flip(&state_file(node), MARKER);
+        flip(&node.state_file(), MARKER);
         node.start();
         assert_eq!(read_all(node, "marked")["marked"], MARKER);
     }
@@ -103,7 +80,7 @@ fn damage_on_a_running_leader_reaches_no_snapshot_and_no_backup() {
     for (method, path) in scans {
         let leader = &cluster.nodes[cluster.leader()];
         assert_eq!(read_all(leader, "marked")["marked"], MARKER);
-        flip(&state_file(leader), MARKER);
+        flip(&leader.state_file(), MARKER);
         // The node may end before it has sent its response.
         if let Ok(reply) = leader.client().request(method, path, b"") {
             assert!(reply.status >= 500, "{path}: {reply}");
@@ -117,13 +94,64 @@ fn damage_on_a_running_leader_reaches_no_snapshot_and_no_backup() {
     cluster.assert_digests_equal();
 }
 
+/// The damage may be in a free page, so the leader may or may not notice it.
+#[test]
+fn no_damage_on_a_running_leader_reaches_another_node_or_a_backup() {
+    let cluster = Cluster::with(Options { nodes: 3, raft: "compare_interval = \"0s\"", ..Options::default() });
+    (0..8).for_each(|round| write_keys(&cluster.nodes[0], round));
+    for seed in seeds(5) {
+        let leader = &cluster.nodes[cluster.leader()];
+        let older = fs::read(leader.state_file()).unwrap();
+        write_keys(leader, 8 + seed);
+        let expected = archives::keys(&cluster.dir, &archives::archive(leader, "").1, "k/");
+        assert_eq!(expected.len(), 512);
+        leader.damage_state(&older, seed);
+        let ask = |method, path| leader.client().request(method, path, b"").ok().filter(|reply| reply.status == 200);
+        // This commit stores a new checksum, which must not cover the damage.
+        ask("PUT", "/v1/kv/later");
+        let backup = ask("GET", "/v1/cluster/archive");
+        let snapshot = ask("POST", "/v1/cluster/snapshot");
+        println!("seed {seed}: backup {}, snapshot {}", backup.is_some(), snapshot.is_some());
+        if let Some(backup) = backup {
+            assert!(archives::keys(&cluster.dir, &backup.body, "k/") == expected, "seed {seed}");
+        }
+        leader.kill9();
+        if snapshot.is_some() {
+            // The node then loads the file that it would send to another node.
+            fs::remove_dir_all(&leader.state_dir).unwrap();
+        }
+        // The check of the records may end in an assertion of LMDB.
+        leader.start_with_retry();
+        cluster.wait_healthy();
+        cluster.assert_digests_equal();
+    }
+}
+
+/// The two first pages name the newest transactions. Older ones describe an intact state, whose checksum is right.
+#[test]
+fn a_state_that_has_lost_its_last_commits_is_not_continued() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    put(node, "k/1", b"");
+    assert_eq!(read_all(node, "k/").len(), 1);
+    let older = fs::read(node.state_file()).unwrap();
+    put(node, "k/2", b"");
+    assert_eq!(read_all(node, "k/").len(), 2);
+    let file = fs::File::options().write(true).open(node.state_file()).unwrap();
+    file.write_all_at(&older[..2 * rustix::param::page_size()], 0).unwrap();
+    drop(node.client().put("later", "", b""));
+    assert!(!node.ended().success());
+    node.start();
+    assert_eq!(read_all(node, "k/").len(), 2);
+}
+
 #[test]
 fn a_single_node_finds_damage_at_its_next_comparison() {
     let cluster = Cluster::with(Options { nodes: 1, raft: "compare_interval = \"1s\"", ..Options::default() });
     let node = &cluster.nodes[0];
     put(node, "marked", MARKER);
     assert_eq!(read_all(node, "marked")["marked"], MARKER);
-    flip(&state_file(node), MARKER);
+    flip(&node.state_file(), MARKER);
     assert_eq!(node.ended().code(), Some(1));
     node.start();
     assert_eq!(read_all(node, "marked")["marked"], MARKER);
@@ -136,7 +164,7 @@ fn a_state_that_ends_the_process_by_a_signal_is_rebuilt_at_the_next_start() {
     put(node, "kept", b"value");
     assert_eq!(read_all(node, "kept")["kept"], b"value");
     // The two first pages remain, so that the file can still be opened.
-    let file = fs::File::options().write(true).open(state_file(node)).unwrap();
+    let file = fs::File::options().write(true).open(node.state_file()).unwrap();
     file.set_len(u64::try_from(2 * rustix::param::page_size()).unwrap()).unwrap();
     drop(node.get("/v1/kv/kept"));
     assert_eq!(node.ended().signal(), Some(rustix::process::Signal::BUS.as_raw()));
