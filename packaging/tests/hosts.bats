@@ -196,6 +196,10 @@ install_deb() {
   echo "gone after $((($(date +%s%N) - began) / 1000000)) ms" >&3
   on 1 systemctl start shop.service
   wait_until "the name is back" 30 on 1 getent hosts shop.service.consul
+  echo 'service { prot = 80 }' >"$HOSTS_DIR/1/root/etc/konsul/services.d/shop.hcl"
+  run on 1 systemctl reload konsul.service
+  [[ $status -eq 1 ]]
+  on 1 systemctl is-active konsul.service
   rm "$HOSTS_DIR/1/root/etc/konsul/services.d/shop.hcl"
   on 1 systemctl reload konsul.service
   wait_until "the service is gone with its file" 30 is_unknown shop.service.consul

@@ -80,7 +80,9 @@ fn explain(problems: &mut [Problem]) {
         if !consequences.is_empty() {
             problem.explanation.title = format!("{}: {}", problem.explanation.title, consequences.join(", "));
         }
-        problem.explanation.next = next(problem);
+        if problem.explanation.next.is_empty() {
+            problem.explanation.next = next(problem);
+        }
     }
 }
 
@@ -126,7 +128,7 @@ fn what(problem: &Problem) -> String {
     }
 }
 
-/// Returns the next step. A name that a shell could misunderstand is left out of a command.
+/// Returns the usual next step for this kind of problem. A name that a shell could misunderstand is left out of a command.
 fn next(problem: &Problem) -> String {
     let is_plain = |name: &&String| {
         !name.starts_with('-') && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))

@@ -1,12 +1,13 @@
 //! Decides what fails now. Knows nothing about: HTTP.
 //!
-//! `catalog` finds services and hosts that do not work, and `cluster` members, backups and certificates that need an operator. `answer`
-//! says which one explains which, and puts them into words, so that the page, notifications and `konsulctl` say the same. All three are pure
-//! functions. Their limits are those of the alerts in `grafana/alerts`.
+//! `catalog` finds services and hosts that do not work, `cluster` members, backups and certificates that need an operator, and `settings`
+//! hosts with a wrong configuration. `answer` says which one explains which, and puts them into words, so that the page, notifications and
+//! `konsulctl` say the same. All are pure functions. Their limits are those of the alerts in `grafana/alerts`.
 
 mod answer;
 mod catalog;
 mod cluster;
+mod settings;
 #[cfg(test)]
 mod tests;
 
@@ -76,6 +77,7 @@ fn everything(view: &View, facts: &Facts, reported: &Reported) -> Result<Vec<Pro
     let mut found = catalog.problems;
     found.extend(cluster::members(status, &catalog.maintained, *now_ms));
     cluster::name_disks(&mut found, status, &facts.stalled_disks);
+    found.extend(settings::ignored_files(view)?);
     found.extend(cluster::backups(reported, times));
     found.extend(notifications.and_then(|record| cluster::messages(record.value, *now_ms)));
     found.extend(certificates.problems(&status.node.name, *now_ms));

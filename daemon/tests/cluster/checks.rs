@@ -67,10 +67,11 @@ fn the_program_of_a_check_is_no_administrator() {
 }
 
 #[test]
-fn the_doctor_names_a_file_that_the_node_ignores() {
+fn a_file_that_the_node_ignores_is_a_problem_until_it_is_corrected() {
     let cluster = host();
     let node = &cluster.nodes[0];
-    std::fs::write(cluster.dir.join("services.d/shop.json"), r#"{"service": {"name": "shop", "prot": 80}}"#).unwrap();
+    let file = cluster.dir.join("services.d/shop.json");
+    std::fs::write(&file, r#"{"service": {"name": "shop", "prot": 80}}"#).unwrap();
     node.hang_up();
     wait_until("the node has read the file", || {
         let checks = done(node, "", "GET /v1/agent/checks", &Value::Null);
@@ -79,5 +80,15 @@ fn the_doctor_names_a_file_that_the_node_ignores() {
     let output = konsulctl::run(node, &format!("doctor --config {}", node.config.display()));
     let report = String::from_utf8_lossy(&output.stdout);
     assert!(report.lines().any(|line| line.contains("PROBLEM") && line.contains("service definitions")), "{report}");
-    assert!(report.contains("shop.json:1"), "{report}");
+    assert_eq!(report.matches("shop.json:1").count(), 1, "{report}");
+    let listed = || {
+        let answer = done(node, "", "GET /v1/cluster/problems", &Value::Null);
+        answer["problems"].as_array().unwrap().iter().find(|found| found["id"] == "_definition_errors/n1").cloned()
+    };
+    let problem = listed().unwrap();
+    assert_eq!(problem["cause"], format!("{}:1: the definition is not valid", file.display()));
+    assert_eq!(problem["next"], "on n1: sudo konsuld --check-config");
+    std::fs::write(&file, r#"{"service": {"name": "shop", "port": 80}}"#).unwrap();
+    node.hang_up();
+    wait_until("the problem has ended", || so(listed().is_none(), "it is listed"));
 }

@@ -3,12 +3,18 @@
 use super::finding::{Finding, problem};
 use crate::{context::Context, path::Path};
 use konsul_api::catalog::{Check, DEFINITIONS_CHECK};
+use konsul_api::problems::Problems;
 use std::collections::BTreeMap;
 
-/// Returns a problem if the node found a mistake when it last read the files.
-pub(super) async fn look(context: &Context) -> Option<Finding> {
+/// Returns a problem if the node found a mistake when it last read the files. The cluster lists it, too, from the same check, so it is
+/// removed from `failures`.
+pub(super) async fn look(context: &Context, failures: Option<&mut Problems>) -> Option<Finding> {
     // Other findings report a node that does not answer, and a user without the permission.
     let checks: BTreeMap<String, Check> = context.client.get(Path::new("/v1/agent/checks")).await.ok()?;
-    let Check { output, notes, .. } = checks.get(DEFINITIONS_CHECK)?;
+    let Check { node, output, notes, .. } = checks.get(DEFINITIONS_CHECK)?;
+    if let Some(failures) = failures {
+        let id = format!("{DEFINITIONS_CHECK}/{node}");
+        failures.problems.retain(|problem| !problem.id.eq_ignore_ascii_case(&id));
+    }
     Some(problem("service definitions", output, notes))
 }

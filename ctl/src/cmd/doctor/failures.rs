@@ -39,7 +39,7 @@ pub(super) fn findings(answer: &Problems, now_ms: u64) -> Vec<Finding> {
     }
     let unknowns = answer.unknown.iter().map(|text| unknown(CHECK, text.clone(), "run this again in a moment"));
     findings.extend(unknowns);
-    if findings.is_empty() {
+    if findings.is_empty() && answer.count == 0 {
         findings.push(ok(CHECK, answer.headline.clone()));
     }
     findings

@@ -81,10 +81,10 @@ pub(crate) async fn run(doctor: &Doctor, context: &Context) -> anyhow::Result<Ex
     findings.extend(cluster.findings);
     let mut failures = None;
     if answers {
-        findings.extend(definitions::look(context).await);
+        failures = failures::ask(context).await.filter(|answer| !cluster.is_leaderless || failures::knows_it(answer));
+        findings.extend(definitions::look(context, failures.as_mut()).await);
         findings.extend(access::look(&settings, is_agent, context).await);
         findings.extend(access::join_tokens(context).await);
-        failures = failures::ask(context).await.filter(|answer| !cluster.is_leaderless || failures::knows_it(answer));
         findings.extend(failures.iter().flat_map(|answer| failures::findings(answer, now_ms())));
     }
     findings.push(net::services(&settings).await);

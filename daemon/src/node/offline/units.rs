@@ -129,11 +129,6 @@ fn head(config: Result<&Config, &str>) -> String {
 /// Returns settings that only newer versions of systemd support.
 fn newer(systemd: u32) -> String {
     let mut text = String::new();
-    if systemd >= 253 {
-        // With this type, systemd sends the signal itself and waits until the daemon has reloaded, so the shipped command is
-        // removed.
-        text.push_str("Type=notify-reload\nExecReload=\n");
-    }
     if systemd >= 254 {
         text.push_str("RestartSteps=6\nRestartMaxDelaySec=30s\n");
     }
@@ -278,7 +273,7 @@ mod tests {
 
     #[test]
     fn each_version_of_systemd_gets_only_the_options_that_it_supports() {
-        let table = [(252, 0), (253, 2), (254, 4), (256, 4), (257, 5), (260, 5)];
+        let table = [(252, 0), (253, 0), (254, 2), (256, 2), (257, 3), (260, 3)];
         for (systemd, lines) in table {
             assert_eq!(newer(systemd).lines().count(), lines, "{systemd}");
         }
