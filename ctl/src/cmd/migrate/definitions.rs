@@ -57,7 +57,7 @@ fn judged(what: String, check: &Members) -> Vec<Forecast> {
     if has("dockercontainerid") {
         return vec![Item::stays_behind(what, "Konsul runs no checks in containers; use a script")];
     }
-    let scripts = if has("args scriptargs") { ", set agent.script_checks, and allow scripts in the unit" } else { "" };
+    let scripts = if has("args scriptargs") { ", and set agent.script_checks" } else { "" };
     let others = check.iter().filter(|(member, value)| !is_one_of(OF_CHECK, member) && !is_empty(value));
     let others = others.map(|(member, _)| unknown(member, &what));
     std::iter::once(Item::comes_along(&what, format!("{COPY}{scripts}"))).chain(others).collect()

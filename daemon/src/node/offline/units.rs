@@ -23,6 +23,11 @@ const DATA_DIR: &str = "/var/lib/konsul";
 /// The file in the data directory of a host that belongs to a cluster without being a member.
 const AGENT: &str = "agent.json";
 
+/// Opens the sandbox as far as usual scripts need it: they run other programs, look for processes of other users, read flags in `/tmp` and
+/// files in `/home`, or compile code as Java does. An empty list resets the restriction of the unit.
+const FOR_SCRIPTS: &str = "NoExecPaths=\nExecPaths=\nProtectProc=default\nPrivateUsers=no\nPrivateTmp=no\n\
+                           ReadWritePaths=/tmp /var/tmp\nProtectHome=read-only\nMemoryDenyWriteExecute=no\n";
+
 /// The properties of the host that influence the units.
 #[derive(Debug)]
 struct Host {
@@ -85,8 +90,7 @@ fn drop_ins(config: Result<&Config, &str>, host: &Host) -> Vec<(String, String)>
     let elsewhere: Vec<&Path> =
         dirs.into_iter().map(PathBuf::as_path).filter(|dir| !dir.starts_with(DATA_DIR)).collect();
     if config.agent.scripts != ScriptChecks::Off {
-        // An empty list resets the restriction of the unit.
-        service.push_str("NoExecPaths=\nExecPaths=\n");
+        service.push_str(FOR_SCRIPTS);
     }
     for dir in &elsewhere {
         writeln!(service, "ReadWritePaths={}", quoted(dir)).expect("a String takes everything");
@@ -269,6 +273,19 @@ mod tests {
         let service = |flags: &[&str]| of(&written(flags, &plain()), "konsul.service").to_owned();
         assert!(!service(&[]).contains("ExecPaths"));
         assert!(service(&["--set", "agent.script_checks=files"]).contains("[Service]\nNoExecPaths=\nExecPaths=\n"));
+    }
+
+    #[test]
+    fn scripts_see_the_processes_and_files_of_the_host_with_every_version_of_systemd() {
+        let host = Host { systemd: 257, ..plain() };
+        let last = |flags: &[&str], key: &str| {
+            let written = written(flags, &host);
+            of(&written, "konsul.service").lines().rev().find_map(|line| line.strip_prefix(key)).map(str::to_owned)
+        };
+        for (key, opened) in [("ProtectProc=", "default"), ("PrivateUsers=", "no"), ("PrivateTmp=", "no")] {
+            assert_eq!(last(&["--set", "agent.script_checks=files"], key).as_deref(), Some(opened), "{key}");
+            assert_ne!(last(&[], key).as_deref(), Some(opened), "{key}");
+        }
     }
 
     #[test]
