@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
+use tokio::sync::Notify;
 use uuid::Uuid;
 
 /// Number of different refusals that a node remembers. Beyond it, the oldest is dropped; those without a known token are dropped last.
@@ -92,7 +93,10 @@ struct Noted {
 
 /// The requests that this node refused, or would have refused in watch mode. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Refusals(Arc<Mutex<Table>>);
+pub struct Refusals {
+    table: Arc<Mutex<Table>>,
+    added: Arc<Notify>,
+}
 
 #[derive(Debug, Default)]
 struct Table {
@@ -133,6 +137,12 @@ impl Refusals {
     /// Records a refusal.
     pub fn note(&self, refusal: Refusal, now_ms: u64) {
         self.table().add(refusal, Noted { times: 1, last_ms: now_ms });
+        self.added.notify_one();
+    }
+
+    /// Returns as soon as a refusal was recorded since the last call.
+    pub async fn until_added(&self) {
+        self.added.notified().await;
     }
 
     /// Returns all refusals, oldest first, each with how often it happened and when it happened last (in milliseconds since 1970).
@@ -169,13 +179,14 @@ impl Refusals {
             let missing = Missing::of(resource, refusal.name.as_bytes(), refusal.prefix, level);
             let accessor = Uuid::try_parse(&refusal.accessor).unwrap_or_default().into_bytes();
             self.table().add(Refusal { accessor, from, missing }, Noted { times: refusal.times, last_ms: now_ms });
+            self.added.notify_one();
         }
     }
 
     /// Removes all refusals, and returns them.
     pub fn take(&self) -> Vec<konsul_api::acl::Refusal> {
         let taken = std::mem::take(&mut *self.table());
-        Refusals(Arc::new(Mutex::new(taken))).listed()
+        Refusals { table: Arc::new(Mutex::new(taken)), ..Refusals::default() }.listed()
     }
 
     /// Returns how many refusals were dropped for lack of space.
@@ -189,13 +200,27 @@ impl Refusals {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        lock(&self.0)
+        lock(&self.table)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_waiting_reporter_is_woken_by_a_refusal_and_by_one_that_was_put_back() {
+        use futures_util::FutureExt as _;
+        let refusals = Refusals::default();
+        let is_woken = || refusals.until_added().now_or_never().is_some();
+        assert!(!is_woken());
+        refusals.note(refusal("a"), 1);
+        assert!(is_woken());
+        let taken = refusals.take();
+        assert!(!is_woken());
+        refusals.learn(&taken, None, 2);
+        assert!(is_woken());
+    }
 
     fn refusal(name: &str) -> Refusal {
         let missing = Missing { resource: Resource::Key, name: name.into(), is_prefix: false, level: Level::Read };

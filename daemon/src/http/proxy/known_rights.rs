@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// How often servers learn which rights clients lacked.
-const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause after a report of the rights that clients lacked.
+const REPORT_PAUSE: Duration = Duration::from_secs(5);
 
 /// The last rights of each client, and those that clients lacked.
 #[derive(Default)]
@@ -55,7 +55,7 @@ impl KnownRights {
 /// Sends the rights that clients lacked on this host to a server, which lists them for operators.
 pub(crate) async fn report_refusals(refusals: Refusals, upstream: Upstream, clock: Clock) {
     loop {
-        sleep(REPORT_INTERVAL).await;
+        refusals.until_added().await;
         let taken = refusals.take();
         if taken.is_empty() {
             continue;
@@ -65,6 +65,7 @@ pub(crate) async fn report_refusals(refusals: Refusals, upstream: Upstream, cloc
         if upstream.ask(request).await.is_err() {
             refusals.learn(&taken, None, clock.wall().as_millis());
         }
+        sleep(REPORT_PAUSE).await;
     }
 }
 
