@@ -34,6 +34,7 @@ pub(crate) use rows::{is_maintenance, is_own};
 
 use crate::metrics::AgentMetrics;
 use crate::shutdown::ReloadRequests;
+use crate::tls::CheckTls;
 use check_scheduler::{CheckScheduler, Refresh};
 use check_state::{CheckState, Home};
 use deadlines::Deadlines;
@@ -63,6 +64,8 @@ pub struct AgentConfig {
     pub scripts: ScriptChecks,
     /// Metadata of this host in the catalog.
     pub host_meta: Vec<(String, String)>,
+    /// The certificates of checks that use TLS.
+    pub tls: CheckTls,
 }
 
 /// Which checks may run programs.
@@ -167,7 +170,7 @@ impl HostChecks {
         let (refresh, requests) = mpsc::channel(REQUESTS_MAX);
         let (definitions, _) = watch::channel(None);
         let home = Home { catalog, node: node.into() };
-        let means = ProbeResources::new(home.clone(), metrics.clone());
+        let means = ProbeResources::new(home.clone(), metrics.clone(), config.tls.clone());
         let (live, deadlines) = (Mutex::default(), Deadlines::read(deadlines));
         let shared = Shared { home, config, hold, reload, live, refresh, definitions, deadlines, metrics };
         let agent = HostChecks { shared: Arc::new(shared) };

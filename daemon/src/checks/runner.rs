@@ -7,6 +7,7 @@ use super::counter::Counter;
 use super::definition::{Job, Probe, Thresholds};
 use super::probe::{self, Found, Units};
 use crate::metrics::AgentMetrics;
+use crate::tls::CheckTls;
 use futures_util::future::BoxFuture;
 use rand::RngExt as _;
 use rustix::process::{Resource, getrlimit};
@@ -47,6 +48,7 @@ pub(super) struct ProbeResources {
     programs: Arc<Semaphore>,
     sockets: Arc<Semaphore>,
     units: Arc<Units>,
+    tls: Arc<CheckTls>,
 }
 
 /// The task of one check.
@@ -59,7 +61,7 @@ pub(super) struct Task {
 }
 
 impl ProbeResources {
-    pub(super) fn new(home: Home, metrics: AgentMetrics) -> ProbeResources {
+    pub(super) fn new(home: Home, metrics: AgentMetrics, tls: CheckTls) -> ProbeResources {
         let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let sockets = (descriptors / SOCKETS_SHARE).clamp(1, SOCKETS_MAX);
         let sockets = Arc::new(Semaphore::new(usize::try_from(sockets).unwrap_or(PROGRAMS_MAX)));
@@ -69,6 +71,7 @@ impl ProbeResources {
             programs: Arc::new(Semaphore::new(PROGRAMS_MAX)),
             sockets,
             units: Arc::default(),
+            tls: Arc::new(tls),
         }
     }
 
@@ -145,7 +148,7 @@ async fn poll(task: Task) {
             means.metrics.late.inc();
         }
         // On the heap, because a probe needs much more memory than the pause between two of them.
-        let Some(looked) = Box::pin(probe::look(job, &means.units)).await else { return };
+        let Some(looked) = Box::pin(probe::look(job, &means.units, &means.tls)).await else { return };
         drop(place);
         next = Instant::now() + pause;
         pause = interval;

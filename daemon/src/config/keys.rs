@@ -348,6 +348,13 @@ keys! {
         &["Checks that run programs, as the user of the daemon. \"files\": only those in `services_dir`, as Consul's",
           "enable_local_script_checks. \"all\": also those that clients register, as Consul's enable_script_checks; then everyone",
           "who can write to the API can run programs on this host."]),
+    AGENT_CHECK_CERT_FILE: Option<PathBuf> = key("agent.check_cert_file", Kind::Path, "\"/etc/konsul/tls/checks.pem\"",
+        &["PEM: the client certificate that checks with TLS present, then intermediate ones, as with Consul's",
+          "enable_agent_tls_for_checks. A changed file is used without a restart. Default: none."]),
+    AGENT_CHECK_KEY_FILE: Option<PathBuf> = key("agent.check_key_file", Kind::Path, "\"/etc/konsul/tls/checks.key\"",
+        &["PEM: the private key of that certificate."]),
+    AGENT_CHECK_CA_FILE: Option<PathBuf> = key("agent.check_ca_file", Kind::Path, "\"/etc/konsul/tls/checks-ca.pem\"",
+        &["PEM: the CAs by which checks with TLS verify servers. Default: the trust store of the host."]),
 
     DNS_LISTEN: Vec<SocketAddr> = key("dns.listen", Kind::AddressesOrNone(FOR_RESOLVERS), "[\"127.0.0.1:8600\"]",
         &["Addresses for resolvers, over UDP and TCP. []: no DNS. If only the default address is set and another program has",

@@ -18,7 +18,7 @@ use crate::http::{HttpLimits, HttpsConfig};
 use crate::storage::PAGE_BYTES;
 use crate::telemetry::LogConfig;
 use crate::telemetry::trace::TraceConfig;
-use crate::tls::{ClientFiles, ClientTlsConfig, is_node_name};
+use crate::tls::{CheckTls, ClientFiles, ClientTlsConfig, is_node_name};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -78,13 +78,15 @@ impl Check<'_> {
         self.problems.push(Problem::of(key, &self.settings.origin(key), text));
     }
 
-    fn agent(&self) -> AgentConfig {
+    fn agent(&mut self) -> AgentConfig {
         let split = |pair: String| pair.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
         let host_meta = self.get(&keys::NODE_META).into_iter().flatten().filter_map(split).collect();
+        let client = self.certificate(&keys::AGENT_CHECK_CERT_FILE, &keys::AGENT_CHECK_KEY_FILE);
         AgentConfig {
             services_dir: self.get(&keys::AGENT_SERVICES_DIR),
             scripts: self.get(&keys::AGENT_SCRIPT_CHECKS),
             host_meta,
+            tls: CheckTls { client, ca_file: self.get(&keys::AGENT_CHECK_CA_FILE) },
         }
     }
 
@@ -330,25 +332,19 @@ impl Check<'_> {
         }
     }
 
+    /// Returns the files of a certificate and its key, which need each other.
+    fn certificate(&mut self, cert: &Typed<Option<PathBuf>>, key: &Typed<Option<PathBuf>>) -> Option<ClientFiles> {
+        match (self.get(cert), self.get(key)) {
+            (Some(cert_file), Some(key_file)) => return Some(ClientFiles { cert_file, key_file }),
+            (None, None) => {}
+            (Some(_), None) => self.refuse(cert, format!("`{}` needs `{}`, the key of that certificate", cert.path, key.path)),
+            (None, Some(_)) => self.refuse(key, format!("`{}` needs `{}`, the certificate of that key", key.path, cert.path)),
+        }
+        None
+    }
+
     fn https(&mut self) -> HttpsConfig {
-        let files = match (self.get(&keys::HTTPS_CERT_FILE), self.get(&keys::HTTPS_KEY_FILE)) {
-            (Some(cert_file), Some(key_file)) => Some(ClientFiles { cert_file, key_file }),
-            (None, None) => None,
-            (Some(_), None) => {
-                self.refuse(
-                    &keys::HTTPS_CERT_FILE,
-                    "`https.cert_file` needs `https.key_file`, the key of that certificate",
-                );
-                None
-            }
-            (None, Some(_)) => {
-                self.refuse(
-                    &keys::HTTPS_KEY_FILE,
-                    "`https.key_file` needs `https.cert_file`, the certificate of that key",
-                );
-                None
-            }
-        };
+        let files = self.certificate(&keys::HTTPS_CERT_FILE, &keys::HTTPS_KEY_FILE);
         let tls = ClientTlsConfig { files, client_ca_file: self.get(&keys::HTTPS_CLIENT_CA_FILE) };
         let listen = self.get(&keys::HTTPS_LISTEN).unwrap_or_default();
         let issuer_listen = self.get(&keys::HTTPS_ISSUER_LISTEN).unwrap_or_default();

@@ -39,6 +39,7 @@ const SETTINGS: &[(&str, Fate)] = &[
     ("ports.server bind_addr", Key("peer.listen")),
     ("advertise_addr advertise_addr_ipv4 advertise_addr_ipv6", Key("peer.advertise")),
     ("enable_script_checks enable_local_script_checks", Key("agent.script_checks")),
+    ("enable_agent_tls_for_checks", Key("agent.check_cert_file")),
     ("dns_config.node_ttl", Key("dns.node_ttl")),
     ("dns_config.service_ttl.*", Key("dns.service_ttl")),
     ("dns_config.only_passing", Key("dns.only_passing")),
@@ -140,7 +141,6 @@ const SETTINGS: &[(&str, Fate)] = &[
          tls.defaults.tls_cipher_suites tls.https.tls_min_version tls.https.tls_cipher_suites",
         Lost("the versions and ciphers of HTTPS cannot be chosen"),
     ),
-    ("enable_agent_tls_for_checks", Lost("checks present no client certificate")),
     ("auto_reload_config", Lost("a changed file needs `systemctl reload konsul`")),
     ("http_config.response_headers", Lost("responses lack these headers")),
     (

@@ -1,14 +1,18 @@
 //! TLS to servers that are no members of the cluster: health checks.
 
 use super::certificate::Facts;
+use super::clients::ClientFiles;
+use super::files::{TlsError, certificates, private_key};
+use crate::telemetry::chain;
 use konsul_api::sync::lock;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use std::io;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::net::TcpStream;
@@ -31,11 +35,70 @@ pub enum ServerTrust {
     Anyone,
 }
 
+/// The files with which checks authenticate and verify servers. They are read for each connection, so a renewed certificate is used at once.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct CheckTls {
+    /// The certificate for servers that ask for one.
+    pub client: Option<ClientFiles>,
+    /// The trusted authorities; `None`: those of the system.
+    pub ca_file: Option<PathBuf>,
+}
+
+struct ClientCertificate {
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+}
+
+impl CheckTls {
+    /// Does the same as [`connect_to_server`], with these files.
+    pub async fn connect(
+        &self,
+        name: &str,
+        stream: TcpStream,
+        skips_verification: bool,
+        protocol: &'static [u8],
+    ) -> io::Result<TlsStream<TcpStream>> {
+        let trust = match self.ca_file.clone() {
+            _ if skips_verification => ServerTrust::Anyone,
+            Some(path) => ServerTrust::These(read(move || certificates("CA for checks", &path)).await?),
+            None => ServerTrust::System,
+        };
+        let own = match self.client.clone() {
+            Some(files) => Some(read(move || ClientCertificate::read(&files)).await?),
+            None => None,
+        };
+        handshake(name, stream, trust, own, protocol).await
+    }
+}
+
+impl ClientCertificate {
+    fn read(files: &ClientFiles) -> Result<ClientCertificate, TlsError> {
+        let chain = certificates("certificate for checks", &files.cert_file)?;
+        Ok(ClientCertificate { chain, key: private_key(&files.key_file)? })
+    }
+}
+
+/// Reads files on a thread that may block.
+async fn read<T: Send + 'static>(files: impl FnOnce() -> Result<T, TlsError> + Send + 'static) -> io::Result<T> {
+    let found = tokio::task::spawn_blocking(files).await.map_err(io::Error::other)?;
+    found.map_err(|error| io::Error::other(chain(&error)))
+}
+
 /// The client's side of a handshake with the server of this name, which is to speak `protocol`; an empty one names none.
 pub async fn connect_to_server(
     name: &str,
     stream: TcpStream,
     trust: ServerTrust,
+    protocol: &'static [u8],
+) -> io::Result<TlsStream<TcpStream>> {
+    handshake(name, stream, trust, None, protocol).await
+}
+
+async fn handshake(
+    name: &str,
+    stream: TcpStream,
+    trust: ServerTrust,
+    own: Option<ClientCertificate>,
     protocol: &'static [u8],
 ) -> io::Result<TlsStream<TcpStream>> {
     let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
@@ -47,7 +110,13 @@ pub async fn connect_to_server(
         ServerTrust::These(authorities) => Arc::new(Trusted::new(authorities)),
         ServerTrust::Anyone => Arc::new(Unverified),
     };
-    let mut client = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
+    let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
+    let mut client = match own {
+        Some(own) => builder
+            .with_client_auth_cert(own.chain, own.key)
+            .map_err(|error| io::Error::other(format!("use the certificate for checks with its key: {error}")))?,
+        None => builder.with_no_client_auth(),
+    };
     client.alpn_protocols = if protocol.is_empty() { Vec::new() } else { vec![protocol.to_vec()] };
     TlsConnector::from(Arc::new(client)).connect(name, stream).await
 }

@@ -5,6 +5,7 @@ use super::socket::open;
 use super::{Found, ProbeResult, failed};
 use crate::checks::definition::Tls;
 use crate::checks::target::Address;
+use crate::tls::CheckTls;
 use bytes::{BufMut, Bytes, BytesMut};
 use hyper::header::{CONTENT_TYPE, HeaderMap, TE};
 use hyper::{Method, Request};
@@ -17,9 +18,9 @@ const STATUS_NAMES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_U
 const ANSWER_BYTES_MAX: usize = 4096;
 
 /// Queries the health of `service`; an empty name stands for the whole server.
-pub(super) async fn look(address: &str, service: &str, tls: Option<&Tls>) -> ProbeResult {
+pub(super) async fn look(address: &str, service: &str, tls: Option<&Tls>, files: &CheckTls) -> ProbeResult {
     let target = if service.is_empty() { address.to_owned() } else { format!("{address}/{service}") };
-    match ask(address, service, tls).await {
+    match ask(address, service, tls, files).await {
         Ok(SERVING) => Ok(Found::passing(format!("gRPC check {target}: success"))),
         Ok(status) => {
             let name = STATUS_NAMES.get(usize::from(status)).unwrap_or(&"UNKNOWN");
@@ -30,15 +31,15 @@ pub(super) async fn look(address: &str, service: &str, tls: Option<&Tls>) -> Pro
 }
 
 /// Passes if the server answers an HTTP/2 ping.
-pub(super) async fn ping(address: &str, tls: Option<&Tls>) -> ProbeResult {
-    match pong(address, tls).await {
+pub(super) async fn ping(address: &str, tls: Option<&Tls>, files: &CheckTls) -> ProbeResult {
+    match pong(address, tls, files).await {
         Ok(()) => Ok(Found::passing(format!("HTTP2 ping {address}: success"))),
         Err(error) => failed(&error, format!("HTTP2 ping {address}: {error}")),
     }
 }
 
-async fn pong(address: &str, tls: Option<&Tls>) -> io::Result<()> {
-    let stream = open(&Address::parse(address).map_err(io::Error::other)?, tls, b"h2").await?;
+async fn pong(address: &str, tls: Option<&Tls>, files: &CheckTls) -> io::Result<()> {
+    let stream = open(&Address::parse(address).map_err(io::Error::other)?, tls, files, b"h2").await?;
     let (_sender, mut connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
     let mut ping = connection.ping_pong().ok_or_else(|| io::Error::other("no ping is possible"))?;
     let mut connection = std::pin::pin!(connection);
@@ -48,9 +49,9 @@ async fn pong(address: &str, tls: Option<&Tls>) -> io::Result<()> {
     }
 }
 
-async fn ask(address: &str, service: &str, tls: Option<&Tls>) -> io::Result<u8> {
+async fn ask(address: &str, service: &str, tls: Option<&Tls>, files: &CheckTls) -> io::Result<u8> {
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let stream = open(&Address::parse(address).map_err(io::Error::other)?, tls, b"h2").await?;
+    let stream = open(&Address::parse(address).map_err(io::Error::other)?, tls, files, b"h2").await?;
     let (sender, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
     let request = Request::builder()
         .method(Method::POST)

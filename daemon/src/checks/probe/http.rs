@@ -7,6 +7,7 @@ use crate::checks::definition::{HttpProbe, Tls};
 use crate::checks::target::Url;
 use crate::fetch;
 use crate::telemetry::chain;
+use crate::tls::CheckTls;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
@@ -66,9 +67,9 @@ struct Answer {
 
 /// Requests the URL and follows redirects. The status code decides: if the body is not complete within `timeout`, the output shows
 /// the received part.
-pub(super) async fn look(probe: &HttpProbe, timeout: Duration, output_bytes_max: usize) -> ProbeResult {
+pub(super) async fn look(probe: &HttpProbe, files: &CheckTls, timeout: Duration, output_bytes_max: usize) -> ProbeResult {
     let end = Instant::now() + timeout;
-    match timeout_at(end, answer(probe, end, output_bytes_max)).await {
+    match timeout_at(end, answer(probe, files, end, output_bytes_max)).await {
         // The request itself ends slightly earlier, see `answer`.
         Err(_elapsed) => Ok(Found::timed_out(timeout)),
         Ok(Err(HttpError::Connect { host, source })) => failed(&source, format!("connect to {host}: {source}")),
@@ -87,12 +88,12 @@ pub(super) async fn look(probe: &HttpProbe, timeout: Duration, output_bytes_max:
     }
 }
 
-async fn answer(probe: &HttpProbe, end: Instant, output_bytes_max: usize) -> Result<Answer, HttpError> {
+async fn answer(probe: &HttpProbe, files: &CheckTls, end: Instant, output_bytes_max: usize) -> Result<Answer, HttpError> {
     // The last 5 % of the time is reserved for processing the response.
     let limits = Limits { end: end - (end - Instant::now()) / 20, output_bytes_max };
     let mut ask = ProbeRequest::of(probe)?;
     for _ in 0..=REDIRECTS_MAX {
-        let answer = ask.send(probe, limits).await?;
+        let answer = ask.send(probe, files, limits).await?;
         match answer.location.as_deref().filter(|_| is_redirect(answer.status) && !probe.disable_redirects) {
             Some(location) => ask = ask.redirected(answer.status, location)?,
             None => return Ok(answer),
@@ -167,10 +168,10 @@ impl ProbeRequest {
         Ok(next)
     }
 
-    async fn send(&self, probe: &HttpProbe, limits: Limits) -> Result<Answer, HttpError> {
+    async fn send(&self, probe: &HttpProbe, files: &CheckTls, limits: Limits) -> Result<Answer, HttpError> {
         let address = &self.url.address;
         let tls = Tls { skip_verify: probe.tls_skip_verify, server_name: probe.tls_server_name.clone() };
-        let stream = open(address, self.url.is_tls.then_some(&tls), b"http/1.1").await;
+        let stream = open(address, self.url.is_tls.then_some(&tls), files, b"http/1.1").await;
         let stream = stream.map_err(|source| HttpError::Connect { host: address.to_string(), source })?;
         let request = self.request()?;
         // Go's client tolerates the same deviations.

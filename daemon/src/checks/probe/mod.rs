@@ -15,6 +15,7 @@ pub use systemd::Units;
 
 use super::definition::{Job, Probe, Tls};
 use crate::go_format::duration;
+use crate::tls::CheckTls;
 use konsul_state::CheckStatus;
 use rustix::io::Errno;
 use std::io;
@@ -58,22 +59,22 @@ fn failed(error: &io::Error, output: String) -> ProbeResult {
 }
 
 /// Runs one probe. Returns `None` for types of checks that are not polled.
-pub(super) async fn look(job: &Job, units: &Units) -> Option<ProbeResult> {
+pub(super) async fn look(job: &Job, units: &Units, files: &CheckTls) -> Option<ProbeResult> {
     let max = job.output_bytes_max;
     let look = async {
         Some(match &job.probe {
-            Probe::Tcp { address, tls } => socket::tcp(address, tls.as_ref()).await,
+            Probe::Tcp { address, tls } => socket::tcp(address, tls.as_ref(), files).await,
             Probe::Grpc { address, service, tls, tls_skip_verify, tls_server_name } => {
                 let tls = tls.then(|| Tls { skip_verify: *tls_skip_verify, server_name: tls_server_name.clone() });
-                grpc::look(address, service, tls.as_ref()).await
+                grpc::look(address, service, tls.as_ref(), files).await
             }
-            Probe::H2Ping { address, tls } => grpc::ping(address, tls.as_ref()).await,
+            Probe::H2Ping { address, tls } => grpc::ping(address, tls.as_ref(), files).await,
             Probe::Unit { unit } => match units.look(unit).await {
                 Ok(found) => Ok(found),
                 Err(error) => Err(ProbeUnavailable(format!("{unit}: systemd cannot be queried: {error}"))),
             },
             // These types use the time limit themselves, because a timeout does not always mean failure or has output.
-            Probe::Http(probe) => http::look(probe, job.timeout, max).await,
+            Probe::Http(probe) => http::look(probe, files, job.timeout, max).await,
             Probe::Udp { address } => socket::udp(address, job.timeout).await,
             Probe::Script { args } => script::run(args, job.timeout, max).await,
             Probe::Ttl(_) | Probe::Alias { .. } => return None,

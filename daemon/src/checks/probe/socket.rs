@@ -4,7 +4,7 @@ use super::connect::{connect, resolve};
 use super::{Found, ProbeResult, failed};
 use crate::checks::definition::Tls;
 use crate::checks::target::Address;
-use crate::tls;
+use crate::tls::CheckTls;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
 /// Passes if the server accepts the connection and, with `tls`, completes the handshake.
-pub(super) async fn tcp(address: &str, tls: Option<&Tls>) -> ProbeResult {
-    let exchange = async { open(&Address::parse(address).map_err(io::Error::other)?, tls, b"").await };
+pub(super) async fn tcp(address: &str, tls: Option<&Tls>, files: &CheckTls) -> ProbeResult {
+    let exchange = async { open(&Address::parse(address).map_err(io::Error::other)?, tls, files, b"").await };
     match exchange.await {
         Ok(_connection) => Ok(Found::passing(format!("TCP connect {address}: Success"))),
         Err(error) => failed(&error, format!("connect to {address}: {error}")),
@@ -26,12 +26,11 @@ pub(super) async fn tcp(address: &str, tls: Option<&Tls>) -> ProbeResult {
 pub(super) type Connection = Either<TcpStream, TlsStream<TcpStream>>;
 
 /// Connects to the server at this address. With `tls`, this includes the handshake, which selects this protocol.
-pub(super) async fn open(address: &Address, tls: Option<&Tls>, protocol: &'static [u8]) -> io::Result<Connection> {
+pub(super) async fn open(address: &Address, tls: Option<&Tls>, files: &CheckTls, protocol: &'static [u8]) -> io::Result<Connection> {
     let stream = connect(address).await?;
     let Some(tls) = tls else { return Ok(Either::Left(stream)) };
     let name = if tls.server_name.is_empty() { address.name() } else { &tls.server_name };
-    let trust = if tls.skip_verify { tls::ServerTrust::Anyone } else { tls::ServerTrust::System };
-    tls::connect_to_server(name, stream, trust, protocol).await.map(Either::Right)
+    files.connect(name, stream, tls.skip_verify, protocol).await.map(Either::Right)
 }
 
 /// Passes if the server answers at one of its addresses, or does not refuse the datagram within `timeout`: most servers ignore an empty

@@ -23,7 +23,11 @@ fn job(probe: Probe) -> Job {
 }
 
 async fn found(job: Job) -> (CheckStatus, String) {
-    let found = look(&job, &Units::default()).await.expect("this type of check looks").unwrap();
+    found_with(job, &CheckTls::default()).await
+}
+
+async fn found_with(job: Job, files: &CheckTls) -> (CheckStatus, String) {
+    let found = look(&job, &Units::default(), files).await.expect("this type of check looks").unwrap();
     (found.status, found.output)
 }
 
@@ -187,6 +191,43 @@ async fn https_needs_a_trusted_certificate_unless_verification_is_off() {
     assert_eq!(found(job(Probe::Http(Box::new(probe.clone())))).await.0, CheckStatus::Critical);
     let believed = HttpProbe { tls_skip_verify: true, ..probe };
     assert_eq!(found(job(Probe::Http(Box::new(believed)))).await.0, CheckStatus::Passing);
+}
+
+#[tokio::test]
+async fn a_server_that_requires_a_client_certificate_gets_the_configured_one() {
+    let provider = crate::tls::provider();
+    let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let client = rcgen::generate_simple_self_signed(["checks".to_owned()]).unwrap();
+    let mut clients = rustls::RootCertStore::empty();
+    clients.add(client.cert.der().clone()).unwrap();
+    let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(clients.into(), Arc::clone(&provider));
+    let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    let config = config.with_client_cert_verifier(verifier.build().unwrap());
+    let key = own.signing_key.serialize_der().try_into().unwrap();
+    let config = config.with_single_cert(vec![own.cert.der().clone()], key).unwrap();
+    let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+    let address = serve(move |stream| {
+        let accepted = acceptor.accept(stream);
+        async move {
+            if let Ok(stream) = accepted.await {
+                answer(stream).await;
+            }
+        }
+    })
+    .await;
+    let dir = tempfile::tempdir().unwrap();
+    let [ca_file, cert_file, key_file] = ["ca.pem", "checks.pem", "checks.key"].map(|name| dir.path().join(name));
+    std::fs::write(&ca_file, own.cert.pem()).unwrap();
+    std::fs::write(&cert_file, client.cert.pem()).unwrap();
+    let check = || job(Probe::Http(Box::new(http(format!("https://{address}/ok")))));
+    let anonymous = CheckTls { client: None, ca_file: Some(ca_file) };
+    assert_eq!(found_with(check(), &anonymous).await.0, CheckStatus::Critical);
+    let files = CheckTls { client: Some(crate::tls::ClientFiles { cert_file, key_file: key_file.clone() }), ..anonymous };
+    let (status, output) = found_with(check(), &files).await;
+    assert!(status == CheckStatus::Critical && output.contains("checks.key"), "the missing file is named: {output}");
+    std::fs::write(&key_file, client.signing_key.serialize_pem()).unwrap();
+    let (status, output) = found_with(check(), &files).await;
+    assert_eq!(status, CheckStatus::Passing, "{output}");
 }
 
 #[tokio::test]
