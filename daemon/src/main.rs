@@ -133,6 +133,10 @@ async fn run(loaded: Loaded, http: &Handle, stop: CancellationToken, hangups: Ha
             tracing::info!("this host has joined a cluster without becoming a member, and starts again");
             return start_again();
         }
+        Err(joined @ NodeError::JoinedDatacenter { .. }) => {
+            tracing::info!("{joined}");
+            return start_again();
+        }
         Err(error) if error.is_port_taken() => return failed(&error, BAD_CONFIG),
         Err(error) => return failed(&error, FAILED),
     };

@@ -97,7 +97,12 @@ struct Running {
 
 impl Running {
     fn start(state: &Arc<OneState>, services_dir: &std::path::Path, scripts: ScriptChecks) -> Running {
-        let config = AgentConfig { services_dir: services_dir.to_owned(), scripts, host_meta: Vec::new(), tls: CheckTls::default() };
+        let config = AgentConfig {
+            services_dir: services_dir.to_owned(),
+            scripts,
+            host_meta: Vec::new(),
+            tls: CheckTls::default(),
+        };
         let catalog: Arc<dyn Catalog> = Arc::clone(state) as _;
         let reload = crate::shutdown::hangups().unwrap().requests();
         let deadlines = state.dir.path().join("ttl-checks.json");

@@ -1,6 +1,7 @@
 //! Joins a host to a cluster without making it a member: its agent uses the servers of the cluster. The host keeps one file, which has the
 //! private key by which the cluster knows it.
 
+use super::datacenter::ToldDatacenter;
 use super::enrol::{self, Answer, Applicant, RefusalCode};
 use super::entry::{JoinParameters, NO_CONTACT, PAUSE_MAX, PAUSE_MIN, WISH};
 use super::entry_requests::EnterError;
@@ -35,6 +36,9 @@ pub struct AgentIdentity {
     /// Whether the host has joined, and no agent has used this identity yet. So no copy of the host can use it either.
     #[serde(default)]
     pub is_unused: bool,
+    /// The name of the datacenter; `None`: no server has named it yet.
+    #[serde(default)]
+    pub datacenter: Option<String>,
 }
 
 /// Without the key, because logs must not contain it.
@@ -167,7 +171,9 @@ impl Candidate<'_> {
             return Err(EnterError::Refused { why: why.to_owned() });
         };
         let (name, rpc, http) = (name.to_owned(), String::new(), String::new());
-        let me = Applicant { name, rpc, http, former: false, understands: SupportedVersions::OWN, key };
+        // An agent with another name is admitted and warns, because servers decide about permissions and DNS names.
+        let datacenter = ToldDatacenter(None);
+        let me = Applicant { name, rpc, http, former: false, understands: SupportedVersions::OWN, datacenter, key };
         Ok(Candidate { token, pin, me })
     }
 
@@ -176,11 +182,19 @@ impl Candidate<'_> {
         let mut round = Round::default();
         for contact in contacts {
             match enrol::join(self.token, contact, &self.me).await {
-                Ok(Answer::AgentAdmitted { cluster_id, contacts: servers }) => {
+                Ok(Answer::AgentAdmitted { cluster_id, contacts: servers, datacenter: ToldDatacenter(datacenter) }) => {
                     let cluster = uuid::Uuid::from_bytes(cluster_id);
                     tracing::info!(%cluster, "the cluster admitted the agent of this host");
                     let (name, key_pem) = (self.me.name.clone(), self.me.key.serialize_pem());
-                    return Ok(AgentIdentity { cluster_id, name, pin: self.pin, servers, key_pem, is_unused: true });
+                    return Ok(AgentIdentity {
+                        cluster_id,
+                        name,
+                        pin: self.pin,
+                        servers,
+                        key_pem,
+                        is_unused: true,
+                        datacenter,
+                    });
                 }
                 Ok(Answer::Refused { code, why }) => round.refused = Some((code, why)),
                 Ok(Answer::NotLeader { .. }) => round.missed = Some("the cluster has no leader at present".to_owned()),
@@ -220,6 +234,7 @@ mod tests {
             servers: vec!["10.0.0.1:8300".to_owned()],
             key_pem: key.serialize_pem(),
             is_unused: true,
+            datacenter: Some("eu1".to_owned()),
         };
         identity.store(dir.path()).unwrap();
         assert_eq!(AgentIdentity::load(dir.path()).unwrap(), Some(identity));

@@ -5,6 +5,7 @@
 //! not to form one. A node that lost its data and cannot reach its cluster therefore never forms a second one: any majority of
 //! the peers contains a node that knows the first.
 
+use super::datacenter::ToldDatacenter;
 use super::founding_promise::FoundingPromise;
 use super::join::{JoinAnswer, JoinRequest};
 use crate::peer::Pool;
@@ -35,6 +36,8 @@ pub struct NewNode {
     /// Addresses of the other configured nodes.
     pub others: Vec<String>,
     pub former: Former,
+    /// The name of the datacenter in its configuration.
+    pub datacenter: ToldDatacenter,
 }
 
 /// Time limit for one request. The leader writes a log entry and a membership change for it.
@@ -45,10 +48,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const HOPS_MAX: usize = 3;
 
 /// Returns the identity of this node, either as a member that an existing cluster admitted or as the first member of a new one, and the
-/// cluster version. Tries until that succeeds or the future is dropped.
-pub async fn begin(seat: &NewNode, pool: &Pool, promise: &FoundingPromise) -> Identity {
+/// name of the datacenter that it was told. Tries until that succeeds or the future is dropped.
+pub async fn begin(seat: &NewNode, pool: &Pool, promise: &FoundingPromise) -> (Identity, ToldDatacenter) {
     if seat.former == Former::Alone {
-        return form(seat);
+        return (form(seat), ToldDatacenter(None));
     }
     let mut pause = PAUSE_MIN;
     let mut told = None;
@@ -57,10 +60,10 @@ pub async fn begin(seat: &NewNode, pool: &Pool, promise: &FoundingPromise) -> Id
         let mut reached = 0;
         for address in &seat.others {
             match ask(seat, pool, address).await {
-                Some(JoinAnswer::Granted { cluster_id, epoch, node_id, .. }) => {
+                Some(JoinAnswer::Granted { cluster_id, epoch, node_id, datacenter, .. }) => {
                     tracing::info!(node = node_id, via = %address, "joined the cluster");
                     let identity = Identity { cluster_id, node_id, name: seat.name.clone(), former: false, epoch };
-                    return identity;
+                    return (identity, datacenter);
                 }
                 Some(JoinAnswer::NotMember { promised: given }) => {
                     reached += 1;
@@ -76,7 +79,7 @@ pub async fn begin(seat: &NewNode, pool: &Pool, promise: &FoundingPromise) -> Id
         }
         let agreed = promised + 1 >= majority(seat.others.len() + 1);
         if seat.former == Former::Yes && agreed && promise.give(&seat.name) {
-            return form(seat);
+            return (form(seat), ToldDatacenter(None));
         }
         if told != Some(reached) {
             let (of, former) = (seat.others.len(), seat.former == Former::Yes);
@@ -104,6 +107,7 @@ async fn ask(seat: &NewNode, pool: &Pool, address: &str) -> Option<JoinAnswer> {
         http: seat.http.clone(),
         former: seat.former == Former::Yes,
         understands: SupportedVersions::OWN,
+        datacenter: seat.datacenter.clone(),
     };
     let request = Bytes::from(request.encode());
     let mut address = address.to_owned();

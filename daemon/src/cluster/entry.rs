@@ -6,6 +6,7 @@
 
 use super::FoundingPromise;
 use super::ca::{SealingError, SealingKeys, Subject, Term};
+use super::datacenter::ToldDatacenter;
 use super::discovery::Discovery;
 use super::enrol::{self, Admitted, Answer, Applicant, RefusalCode};
 use super::entry_requests::{EnterError, EntryHandle};
@@ -49,6 +50,8 @@ pub struct Newcomer {
     pub life: Duration,
     /// Whether it may form a cluster.
     pub may_found: bool,
+    /// The name of the datacenter in its configuration.
+    pub datacenter: ToldDatacenter,
 }
 
 /// The result: this node is in a cluster, or about to form one. The identity must be stored before anything else happens.
@@ -57,6 +60,8 @@ pub struct Entry {
     pub material: Material,
     /// The address that other nodes connect to.
     pub rpc: String,
+    /// The name of the datacenter of the cluster that it has joined.
+    pub datacenter: ToldDatacenter,
 }
 
 /// The reason why no cluster was formed.
@@ -90,7 +95,7 @@ impl Newcomer {
         let material = identity::found(&files, &mut keys, &first, Term { now_ms, life: self.life })?;
         tracing::info!(cluster = %uuid::Uuid::from_bytes(cluster_id), "forming a new cluster");
         let identity = Identity { cluster_id, node_id: FIRST, name: self.name.clone(), former: true, epoch: 0 };
-        Ok(Entry { identity, material, rpc })
+        Ok(Entry { identity, material, rpc, datacenter: ToldDatacenter(None) })
     }
 }
 
@@ -162,6 +167,7 @@ pub async fn by_token(me: &Newcomer, way: JoinParameters<'_>, now_ms: impl Fn() 
         http: me.http.clone(),
         former: false,
         understands: SupportedVersions::OWN,
+        datacenter: me.datacenter.clone(),
         key,
     };
     let started = Instant::now();
@@ -300,12 +306,12 @@ impl JoinParameters<'_> {
     }
 
     fn entered(&self, me: &Newcomer, rpc: String, admitted: Admitted) -> Result<Entry, EnterError> {
-        let Admitted { cluster_id, epoch, node_id, material } = admitted;
+        let Admitted { cluster_id, epoch, node_id, material, datacenter } = admitted;
         let kept = IdentityFiles::in_data_dir(&me.data_dir).store(&material);
         kept.map_err(|error| EnterError::Failed { why: chain(&error) })?;
         tracing::info!(node = node_id, cluster = %uuid::Uuid::from_bytes(cluster_id), "admitted to the cluster");
         let identity = Identity { cluster_id, node_id, name: me.name.clone(), former: false, epoch };
-        Ok(Entry { identity, material, rpc })
+        Ok(Entry { identity, material, rpc, datacenter })
     }
 }
 

@@ -1,5 +1,6 @@
 //! The request of a node that wants to become a member without a token, and the answer.
 
+use super::datacenter::ToldDatacenter;
 use crate::raft::{SupportedVersions, ToldVersion};
 use konsul_state::{Decode, DecodeError, Reader, encode_versioned, fields, variants};
 
@@ -17,6 +18,8 @@ pub struct JoinRequest {
     pub former: bool,
     /// The cluster versions that its program supports.
     pub understands: SupportedVersions,
+    /// The name of the datacenter in its configuration.
+    pub datacenter: ToldDatacenter,
 }
 
 /// The answer to a [`JoinRequest`].
@@ -29,6 +32,7 @@ pub enum JoinAnswer {
         epoch: u32,
         node_id: u64,
         cluster_version: ToldVersion,
+        datacenter: ToldDatacenter,
     },
     /// The node is in no cluster itself. `promised`: it lets the client form one.
     NotMember { promised: bool },
@@ -38,9 +42,9 @@ pub enum JoinAnswer {
     Refused { why: String },
 }
 
-fields!(JoinRequest { name, wished, rpc, http, former, understands });
+fields!(JoinRequest { name, wished, rpc, http, former, understands, datacenter });
 variants!(JoinAnswer {
-    0 => Granted { cluster_id, node_id, epoch, cluster_version },
+    0 => Granted { cluster_id, node_id, epoch, cluster_version, datacenter },
     1 => NotMember { promised },
     2 => NotLeader { rpc },
     3 => Refused { why },
@@ -78,16 +82,34 @@ mod tests {
     use super::*;
     use crate::mangled::survive;
 
+    fn eu1() -> ToldDatacenter {
+        ToldDatacenter(Some("eu1".to_owned()))
+    }
+
     #[test]
     fn messages_survive_the_wire() {
         let (name, rpc, http) = ("a".to_owned(), "h:1".to_owned(), "http://h:2".to_owned());
-        let request = JoinRequest { name, wished: 3, rpc, http, former: true, understands: SupportedVersions::OWN };
+        let request = JoinRequest {
+            name,
+            wished: 3,
+            rpc,
+            http,
+            former: true,
+            understands: SupportedVersions::OWN,
+            datacenter: eu1(),
+        };
         assert_eq!(JoinRequest::decode(&request.encode()), Ok(request));
         // Earlier programs do not send the versions that they support.
         let old = JoinRequest::decode(b"\x01\x01a\x03\x03h:1\x0ahttp://h:2\x01").unwrap();
         assert_eq!((old.http.as_str(), old.understands), ("http://h:2", SupportedVersions::UNSAID));
         for answer in [
-            JoinAnswer::Granted { cluster_id: [7; 16], epoch: 2, node_id: 9, cluster_version: ToldVersion(3) },
+            JoinAnswer::Granted {
+                cluster_id: [7; 16],
+                epoch: 2,
+                node_id: 9,
+                cluster_version: ToldVersion(3),
+                datacenter: eu1(),
+            },
             JoinAnswer::NotMember { promised: true },
             JoinAnswer::NotLeader { rpc: String::new() },
             JoinAnswer::NotLeader { rpc: "h:1".into() },
@@ -100,10 +122,24 @@ mod tests {
     #[test]
     fn mangled_messages_are_refused_without_a_panic() {
         let (name, rpc, http) = ("a".to_owned(), "h:1".to_owned(), "http://h:2".to_owned());
-        let request = JoinRequest { name, wished: 3, rpc, http, former: true, understands: SupportedVersions::OWN };
+        let request = JoinRequest {
+            name,
+            wished: 3,
+            rpc,
+            http,
+            former: true,
+            understands: SupportedVersions::OWN,
+            datacenter: eu1(),
+        };
         survive(&[request.encode()], |bytes| drop(JoinRequest::decode(bytes)));
         let answers = [
-            JoinAnswer::Granted { cluster_id: [7; 16], epoch: 2, node_id: 9, cluster_version: ToldVersion(3) },
+            JoinAnswer::Granted {
+                cluster_id: [7; 16],
+                epoch: 2,
+                node_id: 9,
+                cluster_version: ToldVersion(3),
+                datacenter: eu1(),
+            },
             JoinAnswer::NotLeader { rpc: "h:1".into() },
             JoinAnswer::Refused { why: "no".into() },
         ];

@@ -7,6 +7,7 @@ pub mod audit;
 mod bootstrap;
 pub mod ca;
 pub mod cluster_host;
+pub mod datacenter;
 pub mod discovery;
 pub mod enrol;
 pub mod entry;

@@ -141,6 +141,8 @@ pub struct ClusterSection {
     pub join_token_file: Option<PathBuf>,
     /// Limits the attempts to join from one address.
     pub join_rate: RateConfig,
+    /// The value of `http.datacenter`; `None`: it is not set, so the name of the cluster applies.
+    pub datacenter: Option<String>,
 }
 
 impl ClusterSection {
@@ -155,6 +157,14 @@ impl Config {
     pub fn has_own_authority(&self) -> bool {
         let brings_nothing = self.cluster.peers.is_empty() && self.tls.files.is_none();
         self.cluster.is_entered() || (brings_nothing && self.tls.mode != TlsMode::Off)
+    }
+
+    /// Uses the name of the datacenter that this host has learned from its cluster, unless one is configured.
+    pub fn learn_datacenter(&mut self, learned: Option<String>) {
+        if let Some(name) = learned.filter(|_| self.cluster.datacenter.is_none()) {
+            self.dns.datacenter.clone_from(&name);
+            self.http.datacenter = name;
+        }
     }
 
     /// Returns the configuration of a node that has already entered a cluster. Such a node remains a member even if the token of

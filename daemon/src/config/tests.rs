@@ -95,6 +95,8 @@ fn the_default_file_sets_every_key_and_means_the_defaults() {
     assert!(!std::mem::replace(&mut written.dns.is_listen_default, true));
     // On an agent, a key that is set applies instead of the value of its server.
     assert_eq!(std::mem::take(&mut written.dns.overrides).only_passing, Some(false));
+    // A name that is set applies instead of that of the cluster.
+    assert_eq!(written.cluster.datacenter.take().as_deref(), Some("dc1"));
     assert_eq!(written, load(""));
     for key in KEYS {
         let name = key.name();

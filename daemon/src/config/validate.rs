@@ -23,6 +23,7 @@ use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// More voters slow down every write without making the cluster safer.
@@ -59,6 +60,7 @@ pub(super) fn build(settings: &Settings, tls_off: Option<&Origin>, default_name:
         sealing_key_file: check.get(&keys::CLUSTER_SEALING_KEY_FILE),
         join_token_file,
         join_rate: check.join_rate(),
+        datacenter: check.if_set(&keys::HTTP_DATACENTER),
     };
     Ok(Config { node, storage, raft, peer, tls, cluster, discovery, http, agent, dns, log, traces })
 }
@@ -71,6 +73,11 @@ struct Check<'s> {
 impl Check<'_> {
     fn get<T: Setting>(&self, key: &Typed<T>) -> T {
         self.settings.get(key)
+    }
+
+    /// Returns the value of a key, unless it is the default because nothing sets it.
+    fn if_set<T: Setting>(&self, key: &Typed<T>) -> Option<T> {
+        (self.settings.origin(key) != Origin::Default).then(|| self.get(key))
     }
 
     /// Reports a problem at the place where this key was set.
@@ -337,8 +344,12 @@ impl Check<'_> {
         match (self.get(cert), self.get(key)) {
             (Some(cert_file), Some(key_file)) => return Some(ClientFiles { cert_file, key_file }),
             (None, None) => {}
-            (Some(_), None) => self.refuse(cert, format!("`{}` needs `{}`, the key of that certificate", cert.path, key.path)),
-            (None, Some(_)) => self.refuse(key, format!("`{}` needs `{}`, the certificate of that key", key.path, cert.path)),
+            (Some(_), None) => {
+                self.refuse(cert, format!("`{}` needs `{}`, the key of that certificate", cert.path, key.path))
+            }
+            (None, Some(_)) => {
+                self.refuse(key, format!("`{}` needs `{}`, the certificate of that key", key.path, cert.path))
+            }
         }
         None
     }

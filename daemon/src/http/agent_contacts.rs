@@ -22,6 +22,8 @@ pub(crate) struct Contacts {
     pub(crate) revoked: HeaderValue,
     /// Identifies the rights of clients without a token.
     pub(crate) dns_rights: HeaderValue,
+    /// The name of the datacenter.
+    pub(crate) datacenter: HeaderValue,
 }
 
 impl Contacts {
@@ -59,8 +61,13 @@ mod tests {
     #[test]
     fn contacts_are_not_read_for_each_request() {
         let (last, value) = (LastContacts::default(), HeaderValue::from_static("a"));
-        let contacts =
-            Contacts { pin: value.clone(), servers: value.clone(), revoked: value.clone(), dns_rights: value };
+        let contacts = Contacts {
+            pin: value.clone(),
+            servers: value.clone(),
+            revoked: value.clone(),
+            dns_rights: value.clone(),
+            datacenter: value,
+        };
         assert_eq!(last.get(|| Ok::<_, ()>(contacts.clone())), Ok(contacts.clone()));
         assert_eq!(last.get(|| Err(())), Ok(contacts));
     }

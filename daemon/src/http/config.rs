@@ -4,6 +4,7 @@ use crate::acl::Access;
 use crate::checks::{Catalog, HostChecks};
 use crate::clock::Clock;
 use crate::cluster::audit::Audit;
+use crate::cluster::datacenter::Datacenter;
 use crate::cluster::entry_requests::EntryHandle;
 use crate::cluster::identity::CertificateStatus;
 use crate::cluster::liveness::AgentLiveness;
@@ -34,7 +35,7 @@ pub struct HttpConfig {
     pub admin_socket: Option<PathBuf>,
     /// The URL at which clients of other nodes reach this node.
     pub advertise: String,
-    /// The name of the datacenter, which clients may send as `?dc=`.
+    /// The name of the datacenter at the start. Requests use [`Host::datacenter`], because an agent may learn another one.
     pub datacenter: String,
     /// How a node that is not the leader handles writes.
     pub non_leader_writes: NonLeaderWrites,
@@ -93,6 +94,8 @@ pub struct Host {
     pub metrics: Metrics,
     /// Section `http` of the configuration, as it was at the start.
     pub config: HttpConfig,
+    /// The name of the datacenter, which clients may send as `?dc=`.
+    pub datacenter: Datacenter,
     /// The settings that can change while the node runs.
     pub limits: LiveLimits,
     /// The name of this node.

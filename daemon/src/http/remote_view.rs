@@ -146,7 +146,7 @@ impl AgentNode {
     async fn description(&self) -> Result<AgentSelf, ApiError> {
         let rows = self.rows().await?;
         let node = rows.node()?.map(|row| row.value).unwrap_or_default();
-        let member = with_agent(&self.host.node_name, &node, &self.host.config.datacenter);
+        let member = with_agent(&self.host.node_name, &node, &self.host.datacenter.name());
         let server = BTreeMap::from([("server".to_owned(), "false".to_owned())]);
         let stats = BTreeMap::from([("consul".to_owned(), server)]);
         Ok(described(&self.host, false, member, stats, &node))

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::clock::Clock;
 use crate::cluster::agent_entry::{self, AgentIdentity};
+use crate::cluster::datacenter::Datacenter;
 use crate::cluster::discovery::Discovery;
 use crate::cluster::entry_requests::{self, EntryRequests};
 use crate::cluster::token::Purpose;
@@ -125,6 +126,7 @@ impl AgentHost {
         let AgentHost { mut identity, lock } = self;
         let mut config = loaded.config().clone();
         config.node.name.clone_from(&identity.name);
+        config.learn_datacenter(identity.datacenter.clone());
         // The service manager may listen on the port for other nodes, which this host does not serve.
         config.peer.listen = None;
         // `konsulctl nodes` shows the version.
@@ -180,6 +182,7 @@ impl Joined {
         let tls = tls_ports(&config, None, https, issuers, &tasks, &stop)?;
         let listeners = Listeners { tls, ..ports.http };
         let host = build::host(&config, &limits, &metrics, clock, ports.list);
+        let datacenter = host.datacenter.clone();
         let (pending, leaves) = (PendingChanges::load(&config.storage.data_dir), Arc::<AtomicBool>::default());
         let (lobby, requests) = entry_requests::lobby();
         lobby.now("using a cluster through its agent", true);
@@ -211,7 +214,7 @@ impl Joined {
         tasks.spawn(stop.clone().run_until_cancelled_owned(upstream.clone().prefer_near_servers()));
         let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
         let search = ServerSearch::new(&config, identity, upstream.clone(), discovery);
-        let departure = Membership { catalog, search, requests, leaves }.follow(&tasks, &stop);
+        let departure = Membership { catalog, search, requests, leaves, datacenter }.follow(&tasks, &stop);
         Ok(RunningAgent {
             upstream,
             pending,
@@ -233,15 +236,19 @@ struct Membership {
     search: ServerSearch,
     requests: EntryRequests,
     leaves: Arc<AtomicBool>,
+    datacenter: Datacenter,
 }
 
 impl Membership {
     /// Keeps the host in its cluster until it has to stop.
     fn follow(self, tasks: &TaskTracker, stop: &CancellationToken) -> watch::Receiver<Option<Departure>> {
-        let Membership { catalog, search, requests, leaves } = self;
+        let Membership { catalog, search, requests, leaves, datacenter } = self;
         let (departure, receiver) = watch::channel::<Option<Departure>>(None);
         let moved = departure.clone();
         let identity = search.identity.clone();
+        if let Some(name) = &identity.datacenter {
+            datacenter.learn(name);
+        }
         let data_dir = search.data_dir.clone();
         let upstream = search.upstream.clone();
         tasks.spawn(stop.clone().run_until_cancelled_owned(upstream.clone().seek_leader()));
@@ -250,7 +257,7 @@ impl Membership {
             moved.send_replace(Some(RunningAgent::moved));
         }));
         tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
-            let is_copy = catalog.follow(identity, &data_dir).await;
+            let is_copy = catalog.follow(identity, &data_dir, &datacenter).await;
             departure.send_replace(Some(match (is_copy, leaves.load(Ordering::Relaxed), upstream.is_cut_off()) {
                 (true, _, _) => RunningAgent::is_copy,
                 (false, true, _) => RunningAgent::left,

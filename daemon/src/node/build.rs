@@ -3,6 +3,7 @@
 use super::reload::ReloadHandle;
 use crate::checks::{Catalog, CheckedHost, ChecksTask, HostChecks};
 use crate::clock::Clock;
+use crate::cluster::datacenter::{Datacenter, ToldDatacenter};
 use crate::cluster::enrol::EnrollerParts;
 use crate::cluster::entry::Newcomer;
 use crate::cluster::identity::{IdentityError, IdentityFiles};
@@ -81,6 +82,7 @@ pub(super) fn newcomer(config: &Config) -> Newcomer {
         sealing_key_file: config.cluster.sealing_key_file.clone(),
         life: config.cluster.certificate_life,
         may_found: config.cluster.form != Form::Never,
+        datacenter: ToldDatacenter(config.cluster.datacenter.clone()),
     }
 }
 
@@ -138,7 +140,8 @@ pub(super) fn seat(config: &Config) -> NewNode {
     };
     let NodeInfo { name, rpc, http } = info(config);
     let others = peers.iter().filter(|p| p.name != name).map(|p| p.rpc.clone()).collect();
-    NewNode { wished: myself.or(config.node.id).unwrap_or(0), name, rpc, http, others, former }
+    let datacenter = ToldDatacenter(config.cluster.datacenter.clone());
+    NewNode { wished: myself.or(config.node.id).unwrap_or(0), name, rpc, http, others, former, datacenter }
 }
 
 /// Returns the parts for the duties of a leader. Some of them are those of the enroller.
@@ -177,6 +180,7 @@ pub(super) fn host(
     Host {
         metrics: metrics.clone(),
         config: config.http.clone(),
+        datacenter: Datacenter::new(config.cluster.datacenter.clone(), config.http.datacenter.clone()),
         limits: limits.clone(),
         node_name: config.node.name.clone(),
         dns_domain: config.dns.domains.first().filter(|_| !config.dns.listen.is_empty()).cloned(),

@@ -1,6 +1,7 @@
 //! Handles requests of peers. Once the node is a member, it passes them to consensus.
 
 use crate::acl::Refusals;
+use crate::cluster::datacenter;
 use crate::cluster::enrol::{Enroller, answer_as_newcomer};
 use crate::cluster::identity::Authority;
 use crate::cluster::liveness::{self, AgentLiveness};
@@ -30,6 +31,7 @@ pub(super) struct Services {
     pub(super) issuer: Issuer,
     pub(super) agents: AgentLiveness,
     pub(super) refusals: Refusals,
+    pub(super) datacenter: String,
 }
 
 impl MemberService for Services {
@@ -37,6 +39,7 @@ impl MemberService for Services {
         match request.first() {
             Some(&MARK) => self.issuer.answer(from, request).await,
             Some(&liveness::MARK) => self.agents.answer(&request),
+            Some(&datacenter::MARK) => datacenter::answer(&self.datacenter),
             Some(&refusals::MARK) => {
                 let own = Recorded { refusals: self.refusals.listed(), forgotten: self.refusals.forgotten() };
                 refusals::answer(&request, &own, || self.refusals.clear())

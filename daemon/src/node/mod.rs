@@ -6,6 +6,7 @@ mod build;
 mod catalog;
 mod collector;
 mod data_dir;
+mod datacenter;
 mod duties;
 mod enter;
 mod handler;
@@ -186,6 +187,11 @@ pub enum NodeError {
     /// This host has joined a cluster without becoming a member, which needs another start.
     #[error("this host uses a cluster without being a member, and has to start again")]
     JoinedAsAgent,
+    /// Metrics, DNS and access control have started with another name of the datacenter.
+    #[error("this node has joined the datacenter {name}, and starts again with this name")]
+    JoinedDatacenter { name: String },
+    #[error("read the name of the datacenter in {path}")]
+    Datacenter { path: PathBuf, source: io::Error },
     #[error("stopped before the node was a member")]
     Stopped,
 }
@@ -217,7 +223,8 @@ impl Node {
         let mut passed = listen::passed()?;
         let started = supervise::start();
         let (supervisor, conditions) = started.map_err(|source| NodeError::Supervisor { source })?;
-        let config = loaded.config().clone();
+        let mut config = loaded.config().clone();
+        config.learn_datacenter(datacenter::learned(&config)?);
         let (clock, sight) = (Clock::start(), StatusSources::default());
         let metrics = Metrics::new(&config.node.name, &config.http.datacenter);
         sight.tell(&supervisor, &metrics);
@@ -293,10 +300,12 @@ impl Node {
     ) -> Result<Identity, NodeError> {
         let seat = build::seat(&self.config);
         lobby.now("joining the cluster of its static peers, or forming it with them", false);
-        let identity = tokio::select! {
-            identity = cluster::begin(&seat, pool, handler.promise()) => identity,
+        let (identity, told) = tokio::select! {
+            joined = cluster::begin(&seat, pool, handler.promise()) => joined,
             () = stop.cancelled() => return Err(NodeError::Stopped),
         };
+        let stored = datacenter::store(&self.config, &told);
+        stored.map_err(|error| NodeError::Identity { source: io::Error::other(error) })?;
         let written = self.storage.become_member(identity.clone()).await;
         written.map_err(|source| NodeError::Identity { source })?;
         Ok(identity)

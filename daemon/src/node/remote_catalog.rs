@@ -6,6 +6,7 @@
 use crate::checks::{Catalog, CatalogError, Changes, Part, Written, rows_hash};
 use crate::clock::Clock;
 use crate::cluster::agent_entry::AgentIdentity;
+use crate::cluster::datacenter::Datacenter;
 use crate::raft::NotCommitted;
 use crate::telemetry::chain;
 use crate::upstream::{self, Upstream, UpstreamError, lacks_leader};
@@ -35,6 +36,7 @@ const SINCE: &str = "x-konsul-since";
 const DNS_RIGHTS: &str = "x-konsul-dns-rights";
 const CONTACTS: &str = "x-konsul-contacts";
 const CONNECTIONS: &str = "x-konsul-connections";
+const DATACENTER: &str = "x-konsul-datacenter";
 const EXISTED: &str = "x-konsul-existed";
 /// Pause before the next request after a failure. It doubles with each failure. It stays short, because a host that returns after an outage
 /// is critical until a server hears it.
@@ -128,9 +130,9 @@ impl RemoteCatalog {
         self
     }
 
-    /// Keeps the rows current until the cluster refuses this host. Stores the servers of the cluster when they change. Returns whether this
+    /// Keeps the rows current until the cluster refuses this host. Stores the servers and the datacenter when they change. Returns whether this
     /// host is a copy of another one; otherwise it was removed.
-    pub async fn follow(&self, mut identity: AgentIdentity, data_dir: &Path) -> bool {
+    pub async fn follow(&self, mut identity: AgentIdentity, data_dir: &Path, datacenter: &Datacenter) -> bool {
         let (mut pause, mut is_reported) = (PAUSE_MIN, false);
         loop {
             let error = match self.poll().await {
@@ -140,7 +142,16 @@ impl RemoteCatalog {
                     } else {
                         self.upstream.confirm();
                     }
-                    self.learn(&headers, &mut identity, data_dir);
+                    let has_other_servers = self.learn(&headers, &mut identity);
+                    let has_other_name = learn_datacenter(&headers, &mut identity, datacenter);
+                    if (has_other_servers || has_other_name)
+                        && let Err(error) = identity.store(data_dir)
+                    {
+                        tracing::warn!(
+                            error = chain(&error),
+                            "the servers and the datacenter of this host were not stored"
+                        );
+                    }
                     if std::mem::take(&mut is_reported) {
                         tracing::info!("a server answers this host again");
                     }
@@ -207,7 +218,8 @@ impl RemoteCatalog {
         }
     }
 
-    fn learn(&self, headers: &HeaderMap, identity: &mut AgentIdentity, data_dir: &Path) {
+    /// Returns whether the identity has changed.
+    fn learn(&self, headers: &HeaderMap, identity: &mut AgentIdentity) -> bool {
         let header = |name: &'static str| headers.get(name).and_then(|value| value.to_str().ok());
         if let Some(revoked) = header(REVOKED).and_then(|index| index.parse().ok()) {
             let revoked = Index::new(revoked);
@@ -223,16 +235,14 @@ impl RemoteCatalog {
         if let Some(most) = header(CONNECTIONS).and_then(|most| most.parse().ok()) {
             self.upstream.learn_connections(most);
         }
-        let Some(pin) = header(PIN).and_then(|pin| from_hex(pin.as_bytes())) else { return };
+        let Some(pin) = header(PIN).and_then(|pin| from_hex(pin.as_bytes())) else { return false };
         let servers: Vec<String> =
             header(SERVERS).into_iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
         if servers.is_empty() || !self.upstream.learn(pin, servers.clone()) {
-            return;
+            return false;
         }
         (identity.pin, identity.servers) = (pin, servers);
-        if let Err(error) = identity.store(data_dir) {
-            tracing::warn!(error = chain(&error), "the new list of servers was not stored");
-        }
+        true
     }
 
     /// Waits until a server has sent the rows of this host.
@@ -283,6 +293,15 @@ impl RemoteCatalog {
     fn subscribe(&self) -> Box<dyn Changes> {
         Box::new(RowChanges(self.rows.subscribe()))
     }
+}
+
+/// Adopts the name of the datacenter that a server uses. Returns whether the identity has changed.
+fn learn_datacenter(headers: &HeaderMap, identity: &mut AgentIdentity, datacenter: &Datacenter) -> bool {
+    let told = headers.get(DATACENTER).and_then(|name| name.to_str().ok());
+    let Some(name) = told.filter(|name| identity.datacenter.as_deref() != Some(name)) else { return false };
+    datacenter.learn(name);
+    identity.datacenter = Some(name.to_owned());
+    true
 }
 
 impl Catalog for RemoteCatalog {

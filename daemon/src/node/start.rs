@@ -9,8 +9,8 @@ use super::opening::{self, Opening};
 use super::rejoin::{self, Rejoin};
 use super::reload::{ReloadHandle, Reloader};
 use super::{
-    HttpServer, Node, NodeError, PEER_CONNECTIONS_MAX, Running, authority, complete_formation, duties, recovered,
-    supervise, tls_ports,
+    HttpServer, Node, NodeError, PEER_CONNECTIONS_MAX, Running, authority, complete_formation, datacenter, duties,
+    enter, recovered, supervise, tls_ports,
 };
 use crate::acl::Access;
 use crate::clock::Clock;
@@ -114,7 +114,7 @@ impl Node {
         self.sight.lobby(&open.lobby);
         let files = self.follow_files(&open.limits, hangups, &work);
         let identified = self.identify(&mut open, stop).await;
-        if let Err(NodeError::JoinedAsAgent) = &identified {
+        if let Err(NodeError::JoinedAsAgent | NodeError::JoinedDatacenter { .. }) = &identified {
             // The client that requested it receives its answer before this process ends.
             open.http.close().await;
         }
@@ -221,11 +221,19 @@ impl Node {
         if let Some(identity) = self.storage.identity.clone() {
             return Ok((identity, None));
         }
-        if self.config.cluster.is_entered() {
+        let (identity, asked) = if self.config.cluster.is_entered() {
             let asking = (&open.lobby, &mut open.wishes);
-            return self.enter(&open.handler, asking, open.token.as_ref(), stop).await;
-        }
-        Ok((self.become_member(&open.pool, &open.handler, &open.lobby, stop).await?, None))
+            self.enter(&open.handler, asking, open.token.as_ref(), stop).await?
+        } else {
+            (self.become_member(&open.pool, &open.handler, &open.lobby, stop).await?, None)
+        };
+        let Some(name) = datacenter::learned(&self.config)?.filter(|name| *name != self.config.http.datacenter) else {
+            return Ok((identity, asked));
+        };
+        // The next start must not look like a start that has failed.
+        self.supervisor.ready_for_people();
+        enter::tell(asked, &identity);
+        Err(NodeError::JoinedDatacenter { name })
     }
 
     async fn begin_consensus(
@@ -298,6 +306,7 @@ impl Member {
             rate: config.cluster.join_rate.clone(),
             epoch: consensus.identity().epoch,
             agents: liveness.clone(),
+            datacenter: config.http.datacenter.clone(),
         };
         let duties = build::duties(config, &parts, metrics, issuer, liveness);
         duties::begin(duties, config, &work.tasks, &work.stop);
@@ -308,6 +317,7 @@ impl Member {
             issuer: issuer.clone(),
             agents: liveness.clone(),
             refusals: open.access.refusals().clone(),
+            datacenter: config.http.datacenter.clone(),
         };
         open.handler.admit_others(services, Enroller::new(parts));
         if let Some(authority) = authority {

@@ -13,6 +13,7 @@ mod tests;
 
 use crate::acl::{Guard, Sight, shown_mode};
 use crate::backup::{Done, Reported};
+use crate::cluster::datacenter::MemberDatacenter;
 use answer::{Answer, Gaps, SERVICES};
 use cluster::Times;
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
@@ -34,6 +35,8 @@ pub(crate) struct Facts {
     pub(crate) stalled_disks: BTreeMap<String, String>,
     pub(crate) certificates: Certificates,
     pub(crate) datacenter: String,
+    /// The names of the datacenter that the members use, the oldest member first.
+    pub(crate) datacenters: Vec<MemberDatacenter>,
     pub(crate) now_ms: u64,
     /// The most problems in the answer.
     pub(crate) problems_max: usize,
@@ -78,6 +81,7 @@ fn everything(view: &View, facts: &Facts, reported: &Reported) -> Result<Vec<Pro
     found.extend(cluster::members(status, &catalog.maintained, *now_ms));
     cluster::name_disks(&mut found, status, &facts.stalled_disks);
     found.extend(settings::ignored_files(view)?);
+    found.extend(settings::other_datacenters(&facts.datacenters));
     found.extend(cluster::backups(reported, times));
     found.extend(notifications.and_then(|record| cluster::messages(record.value, *now_ms)));
     found.extend(certificates.problems(&status.node.name, *now_ms));

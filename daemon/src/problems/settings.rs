@@ -1,5 +1,6 @@
 //! Hosts that work, but whose configuration is wrong.
 
+use crate::cluster::datacenter::MemberDatacenter;
 use konsul_api::catalog::DEFINITIONS_CHECK;
 use konsul_api::problems::{Explanation, Problem, ProblemKind, Severity};
 use konsul_state::{Origin, StateError, View};
@@ -23,10 +24,48 @@ pub(super) fn ignored_files(view: &View) -> Result<Vec<Problem>, StateError> {
     Ok(found)
 }
 
+/// Returns one problem for each member that uses another name of the datacenter than most members do. In a tie, the first member decides.
+pub(super) fn other_datacenters(members: &[MemberDatacenter]) -> Vec<Problem> {
+    let users = |one: &&MemberDatacenter| members.iter().filter(|other| other.name == one.name).count();
+    // Of several maxima, the last one is returned.
+    let Some(MemberDatacenter { name: usual, .. }) = members.iter().rev().max_by_key(users) else { return Vec::new() };
+    let problem = |MemberDatacenter { member, name }: &MemberDatacenter| Problem {
+        explanation: Explanation {
+            cause: "DNS names, ?dc= and policies have another meaning on this server".to_owned(),
+            next: format!("set http.datacenter = {usual:?} on {member}, and restart it"),
+            ..Explanation::default()
+        },
+        ..of_host(member, "datacenter", format!("{member} calls the datacenter {name} instead of {usual}"))
+    };
+    members.iter().filter(|member| member.name != *usual).map(problem).collect()
+}
+
 fn of_host(host: &str, subject: &str, text: String) -> Problem {
     Problem {
         name: host.to_owned(),
         hosts: vec![host.to_owned()],
         ..Problem::new(format!("{subject}/{host}"), ProblemKind::Host, Severity::Warning, text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_most_members_counts_and_in_a_tie_that_of_the_oldest() {
+        let table: [(&[&str], &[&str]); 4] = [
+            (&[], &[]),
+            (&["eu1", "eu1", "eu1"], &[]),
+            (&["dc1", "eu1", "eu1"], &["n1 calls the datacenter dc1 instead of eu1"]),
+            (&["eu1", "dc1"], &["n2 calls the datacenter dc1 instead of eu1"]),
+        ];
+        for (names, expected) in table {
+            let member =
+                |(id, name): (u8, &&str)| MemberDatacenter { member: format!("n{id}"), name: (*name).to_owned() };
+            let members: Vec<MemberDatacenter> = (1..).zip(names).map(member).collect();
+            let found: Vec<String> = other_datacenters(&members).into_iter().map(|problem| problem.text).collect();
+            assert_eq!(found, expected, "{names:?}");
+        }
     }
 }

@@ -86,6 +86,7 @@ fn answer_to(situation: &Situation<'_>) -> Problems {
         stalled_disks: BTreeMap::new(),
         certificates: Certificates { own_ms: Some(NOW_MS + situation.certificate_left_ms), authority_ms: None },
         datacenter: "dc1".to_owned(),
+        datacenters: Vec::new(),
         now_ms: NOW_MS,
         problems_max: PROBLEMS_MAX,
     };

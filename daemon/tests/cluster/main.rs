@@ -11,6 +11,7 @@ mod backup;
 mod catalog;
 mod checks;
 mod crash;
+mod datacenter;
 mod lock_command;
 mod redirects;
 mod snapshot;

@@ -11,6 +11,7 @@ use crate::support::{Cluster, Node, Options, konsulctl, mount, skip, wait_until}
 use futures_util::future::join_all;
 use konsuld::clock::Clock;
 use konsuld::cluster::agent_entry;
+use konsuld::cluster::datacenter::Datacenter;
 use konsuld::cluster::token::Token;
 use konsuld::node::RemoteCatalog;
 use konsuld::tls::AgentTls;
@@ -97,7 +98,8 @@ async fn start(name: &str, token: &Token, dir: &Path) {
     let tls = AgentTls::new(&identity.key_pem, name).unwrap();
     let upstream = Upstream::new(tls, identity.pin, identity.servers.clone(), TaskTracker::new());
     let catalog = RemoteCatalog::new(name, clock, upstream, Duration::ZERO);
-    tokio::spawn(async move { catalog.follow(identity, &data_dir).await });
+    let datacenter = Datacenter::new(None, "dc1".to_owned());
+    tokio::spawn(async move { catalog.follow(identity, &data_dir, &datacenter).await });
 }
 
 impl Usage {

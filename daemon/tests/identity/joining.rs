@@ -3,6 +3,7 @@
 use crate::forged::{guessed, made_up};
 use crate::node::{Node, applicant, now_ms, port, promise, told, wait_for, writes};
 use konsul_state::RevokeJoinToken;
+use konsuld::cluster::datacenter::ToldDatacenter;
 use konsuld::cluster::enrol::{
     Answer, Applicant, AskError, EnrolAnswer, EnrolRequest, Envelope, RefusalCode, answer_as_newcomer, ask, join,
 };
@@ -152,6 +153,7 @@ async fn a_recorded_request_is_refused_on_another_connection() {
         former: false,
         csr: konsuld::cluster::ca::request().unwrap().1,
         understands: SupportedVersions::OWN,
+        datacenter: ToldDatacenter(None),
     };
     let body = body.encode();
     let mut recorded = Vec::new();
@@ -267,6 +269,7 @@ fn nodes_without_a_cluster_promise_only_to_holders_of_the_same_token_and_prove_t
             former: true,
             csr: Vec::new(),
             understands: SupportedVersions::OWN,
+            datacenter: ToldDatacenter(None),
         };
         let body = request.encode();
         let proof = token::prove(token, Signer::Asker, Bound { exporter, request: &body });

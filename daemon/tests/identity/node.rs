@@ -7,6 +7,7 @@ use konsuld::clock::rate::RateConfig;
 use konsuld::cluster::FoundingPromise;
 use konsuld::cluster::audit::Audit;
 use konsuld::cluster::ca::{SealingKeys, Subject, Term};
+use konsuld::cluster::datacenter::ToldDatacenter;
 use konsuld::cluster::enrol::{self, Admitted, Answer, Applicant, Enroller, EnrollerParts};
 use konsuld::cluster::identity::{self, Authority, IdentityFiles, IdentityRenewer};
 use konsuld::cluster::liveness::AgentLiveness;
@@ -240,6 +241,7 @@ impl Node {
             rate: RateConfig { times: 0, per: Duration::from_secs(60), burst: NonZeroU32::MIN, exempt: Vec::new() },
             epoch: 0,
             agents: AgentLiveness::new(clock),
+            datacenter: "dc1".to_owned(),
         });
         let handler = Handler {
             local,
@@ -329,7 +331,15 @@ impl Node {
 
 pub(crate) fn applicant(name: &str, rpc: &str, files: &IdentityFiles) -> Applicant {
     let (name, rpc, http) = (name.to_owned(), rpc.to_owned(), String::new());
-    Applicant { name, rpc, http, former: false, understands: SupportedVersions::OWN, key: files.joining_key().unwrap() }
+    Applicant {
+        name,
+        rpc,
+        http,
+        former: false,
+        understands: SupportedVersions::OWN,
+        datacenter: ToldDatacenter(None),
+        key: files.joining_key().unwrap(),
+    }
 }
 
 pub(crate) fn told(answer: &Answer) -> String {

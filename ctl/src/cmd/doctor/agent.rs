@@ -1,9 +1,11 @@
 //! Asks which kind of node answers, and whether a host without a server reaches one.
 
-use super::finding::{Finding, ok, problem};
+use super::finding::{Finding, ok, problem, warning};
 use crate::{client::ClientError, cmd::node::health, context::Context};
 
 const CHECK: &str = "server";
+/// The key that an agent names in its warning about another name of the datacenter.
+const DATACENTER: &str = "http.datacenter";
 
 /// The node at the address.
 pub(super) enum Node {
@@ -25,10 +27,13 @@ pub(super) async fn look(context: &Context) -> Node {
     let Some(server) = health.server else { return Node::Server };
     let uses = format!("this host is an agent, and uses the server {server}");
     let mut found = if health.ok { vec![uses] } else { health.reasons };
-    // They name the changes that wait for a server.
+    let has_other_datacenter = health.warnings.iter().any(|text| text.contains(DATACENTER));
+    // They also name the changes that wait for a server.
     found.extend(health.warnings);
     let found = found.join("; ");
-    Node::Agent(if health.ok {
+    Node::Agent(if health.ok && has_other_datacenter {
+        warning(CHECK, found, format!("remove {DATACENTER} from the configuration of this host, and restart konsul"))
+    } else if health.ok {
         ok(CHECK, found)
     } else {
         let remedy = "let this host connect to port 8300 of the servers; runbooks/agent-silent.md lists what to check";

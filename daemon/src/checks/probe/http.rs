@@ -67,7 +67,12 @@ struct Answer {
 
 /// Requests the URL and follows redirects. The status code decides: if the body is not complete within `timeout`, the output shows
 /// the received part.
-pub(super) async fn look(probe: &HttpProbe, files: &CheckTls, timeout: Duration, output_bytes_max: usize) -> ProbeResult {
+pub(super) async fn look(
+    probe: &HttpProbe,
+    files: &CheckTls,
+    timeout: Duration,
+    output_bytes_max: usize,
+) -> ProbeResult {
     let end = Instant::now() + timeout;
     match timeout_at(end, answer(probe, files, end, output_bytes_max)).await {
         // The request itself ends slightly earlier, see `answer`.
@@ -88,7 +93,12 @@ pub(super) async fn look(probe: &HttpProbe, files: &CheckTls, timeout: Duration,
     }
 }
 
-async fn answer(probe: &HttpProbe, files: &CheckTls, end: Instant, output_bytes_max: usize) -> Result<Answer, HttpError> {
+async fn answer(
+    probe: &HttpProbe,
+    files: &CheckTls,
+    end: Instant,
+    output_bytes_max: usize,
+) -> Result<Answer, HttpError> {
     // The last 5 % of the time is reserved for processing the response.
     let limits = Limits { end: end - (end - Instant::now()) / 20, output_bytes_max };
     let mut ask = ProbeRequest::of(probe)?;

@@ -26,7 +26,12 @@ pub(super) async fn tcp(address: &str, tls: Option<&Tls>, files: &CheckTls) -> P
 pub(super) type Connection = Either<TcpStream, TlsStream<TcpStream>>;
 
 /// Connects to the server at this address. With `tls`, this includes the handshake, which selects this protocol.
-pub(super) async fn open(address: &Address, tls: Option<&Tls>, files: &CheckTls, protocol: &'static [u8]) -> io::Result<Connection> {
+pub(super) async fn open(
+    address: &Address,
+    tls: Option<&Tls>,
+    files: &CheckTls,
+    protocol: &'static [u8],
+) -> io::Result<Connection> {
     let stream = connect(address).await?;
     let Some(tls) = tls else { return Ok(Either::Left(stream)) };
     let name = if tls.server_name.is_empty() { address.name() } else { &tls.server_name };

@@ -222,7 +222,8 @@ async fn a_server_that_requires_a_client_certificate_gets_the_configured_one() {
     let check = || job(Probe::Http(Box::new(http(format!("https://{address}/ok")))));
     let anonymous = CheckTls { client: None, ca_file: Some(ca_file) };
     assert_eq!(found_with(check(), &anonymous).await.0, CheckStatus::Critical);
-    let files = CheckTls { client: Some(crate::tls::ClientFiles { cert_file, key_file: key_file.clone() }), ..anonymous };
+    let files =
+        CheckTls { client: Some(crate::tls::ClientFiles { cert_file, key_file: key_file.clone() }), ..anonymous };
     let (status, output) = found_with(check(), &files).await;
     assert!(status == CheckStatus::Critical && output.contains("checks.key"), "the missing file is named: {output}");
     std::fs::write(&key_file, client.signing_key.serialize_pem()).unwrap();

@@ -4,6 +4,7 @@
 
 use super::server::Enroller;
 use crate::cluster::audit::Refusal;
+use crate::cluster::datacenter::ToldDatacenter;
 use crate::cluster::{JoinAnswer, JoinRequest};
 use crate::peer::{Encryption, PeerIdentity};
 use crate::raft::{AdmitError, ToldVersion};
@@ -35,6 +36,9 @@ impl Enroller {
             Ok(Some(why)) => return JoinAnswer::Refused { why },
             Err(error) => return JoinAnswer::Refused { why: chain(&error) },
         }
+        if let Some(why) = request.datacenter.misfit(&self.parts.datacenter) {
+            return JoinAnswer::Refused { why };
+        }
         let info = NodeInfo { name: request.name, rpc: request.rpc, http: request.http };
         match consensus.membership().admit(request.wished, info, JoinRole::Voter).await {
             Ok(node_id) => {
@@ -42,7 +46,14 @@ impl Enroller {
                 let (cluster_id, epoch) = (identity.cluster_id, identity.epoch);
                 match consensus.cluster_version() {
                     Ok(version) => {
-                        JoinAnswer::Granted { cluster_id, epoch, node_id, cluster_version: ToldVersion(version) }
+                        let datacenter = ToldDatacenter(Some(self.parts.datacenter.clone()));
+                        JoinAnswer::Granted {
+                            cluster_id,
+                            epoch,
+                            node_id,
+                            cluster_version: ToldVersion(version),
+                            datacenter,
+                        }
                     }
                     Err(error) => JoinAnswer::Refused { why: chain(&error) },
                 }

@@ -2,6 +2,7 @@
 
 use super::message::{EnrolAnswer, EnrolRequest, Envelope, Granted, RefusalCode};
 use crate::cluster::ca::{self, CaError};
+use crate::cluster::datacenter::ToldDatacenter;
 use crate::cluster::identity::Signed;
 use crate::cluster::token::{Bound, Purpose, Signer, Token, prove, public_key};
 use crate::peer::{self, EnrolError};
@@ -29,6 +30,8 @@ pub struct Applicant {
     pub former: bool,
     /// The cluster versions that its program supports.
     pub understands: SupportedVersions,
+    /// The name of the datacenter in its configuration.
+    pub datacenter: ToldDatacenter,
     /// Its key, which is the same in every attempt, so that a token that was used with it can be used with it again.
     pub key: KeyPair,
 }
@@ -42,6 +45,7 @@ pub enum Answer {
         cluster_id: [u8; 16],
         /// Addresses of the members, `host:port`.
         contacts: Vec<String>,
+        datacenter: ToldDatacenter,
     },
     /// The node is in no cluster itself. `promised`: it lets the applicant form one.
     NotMember { promised: bool },
@@ -58,6 +62,7 @@ pub struct Admitted {
     pub node_id: u64,
     /// The certificate and key, which must be stored and used from now on.
     pub material: Material,
+    pub datacenter: ToldDatacenter,
 }
 
 /// The reason why there is no valid answer.
@@ -85,7 +90,8 @@ impl Applicant {
         let csr = ca::request_with(&self.key).map_err(AskError::Request)?;
         let (name, rpc, http) = (self.name.clone(), self.rpc.clone(), self.http.clone());
         let (former, understands) = (self.former, self.understands);
-        Ok(EnrolRequest { token: token.id().bytes(), name, rpc, http, former, csr, understands })
+        let datacenter = self.datacenter.clone();
+        Ok(EnrolRequest { token: token.id().bytes(), name, rpc, http, former, csr, understands, datacenter })
     }
 }
 
@@ -129,7 +135,8 @@ pub async fn ask(token: &Token, address: &str, me: &Applicant) -> Result<Answer,
         EnrolAnswer::Granted(_) | EnrolAnswer::NotMember { .. } if !proven => Err(AskError::NotProven { address }),
         EnrolAnswer::NotMember { promised } => Ok(Answer::NotMember { promised }),
         EnrolAnswer::Granted(granted) if granted.role == JoinRole::Agent => {
-            Ok(Answer::AgentAdmitted { cluster_id: granted.cluster_id, contacts: granted.contacts })
+            let Granted { cluster_id, contacts, datacenter, .. } = granted;
+            Ok(Answer::AgentAdmitted { cluster_id, contacts, datacenter })
         }
         EnrolAnswer::Granted(granted) => check(granted, &trust, me, address),
     }
@@ -137,7 +144,7 @@ pub async fn ask(token: &Token, address: &str, me: &Applicant) -> Result<Answer,
 
 /// Checks the granted membership and certificate against the request and the token.
 fn check(granted: Granted, trust: &JoinTrust, me: &Applicant, address: SocketAddr) -> Result<Answer, AskError> {
-    let Granted { cluster_id, epoch, node_id, signed: Signed { chain, roots, bridges }, .. } = granted;
+    let Granted { cluster_id, epoch, node_id, signed: Signed { chain, roots, bridges }, datacenter, .. } = granted;
     let other = |what| AskError::Granted { address, what };
     let leaf = chain.first().ok_or_else(|| other("no certificate"))?;
     let facts = Facts::of(leaf).map_err(|_| other("something that is not a certificate"))?;
@@ -158,5 +165,5 @@ fn check(granted: Granted, trust: &JoinTrust, me: &Applicant, address: SocketAdd
     verify_chain(leaf, &bridges, &anchors).map_err(|source| AskError::Chain { address, source })?;
     let key = rustls::pki_types::PrivateKeyDer::Pkcs8(me.key.serialize_der().into());
     let material = Material { chain, key, roots, bridges };
-    Ok(Answer::Admitted(Box::new(Admitted { cluster_id, epoch, node_id, material })))
+    Ok(Answer::Admitted(Box::new(Admitted { cluster_id, epoch, node_id, material, datacenter })))
 }

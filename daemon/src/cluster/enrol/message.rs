@@ -8,6 +8,7 @@
 //! on another connection. A request always has a proof. An answer has one if the client could not verify the
 //! server's certificate.
 
+use crate::cluster::datacenter::ToldDatacenter;
 use crate::cluster::identity::Signed;
 use crate::cluster::token::{Bound, PROOF_BYTES, Signer, verify_proof};
 use crate::raft::{SupportedVersions, ToldVersion};
@@ -59,9 +60,11 @@ pub struct EnrolRequest {
     pub csr: Vec<u8>,
     /// The cluster versions that its program supports.
     pub understands: SupportedVersions,
+    /// The name of the datacenter in its configuration.
+    pub datacenter: ToldDatacenter,
 }
 
-fields!(EnrolRequest { token, name, rpc, http, former, csr, understands });
+fields!(EnrolRequest { token, name, rpc, http, former, csr, understands, datacenter });
 
 impl EnrolRequest {
     pub fn encode(&self) -> Vec<u8> {
@@ -87,6 +90,7 @@ pub struct Granted {
     /// Addresses of the members, `host:port`.
     pub contacts: Vec<String>,
     pub cluster_version: ToldVersion,
+    pub datacenter: ToldDatacenter,
 }
 
 /// The answer to an [`EnrolRequest`].
@@ -125,6 +129,8 @@ pub enum RefusalCode {
     Version,
     /// The leader cannot connect to the address of the node.
     Port,
+    /// The node is configured with another name of the datacenter.
+    Datacenter,
     /// A code from a newer version.
     Other(u8),
 }
@@ -142,6 +148,7 @@ impl RefusalCode {
             RefusalCode::NotNow => 8,
             RefusalCode::Version => 9,
             RefusalCode::Port => 10,
+            RefusalCode::Datacenter => 11,
             RefusalCode::Other(byte) => byte,
         }
     }
@@ -158,6 +165,7 @@ impl RefusalCode {
             8 => RefusalCode::NotNow,
             9 => RefusalCode::Version,
             10 => RefusalCode::Port,
+            11 => RefusalCode::Datacenter,
             other => RefusalCode::Other(other),
         }
     }
@@ -192,7 +200,7 @@ impl EnrolAnswer {
     }
 }
 
-fields!(Granted { cluster_id, epoch, node_id, role, signed, contacts, cluster_version });
+fields!(Granted { cluster_id, epoch, node_id, role, signed, contacts, cluster_version, datacenter });
 
 #[cfg(test)]
 mod tests {
@@ -203,7 +211,8 @@ mod tests {
     fn request() -> EnrolRequest {
         let (name, rpc, http) = ("n4".to_owned(), "h:1".to_owned(), "http://h:2".to_owned());
         let understands = SupportedVersions { oldest: 1, newest: 2 };
-        EnrolRequest { token: *b"abcdefgh", name, rpc, http, former: true, csr: vec![1, 2, 3], understands }
+        let datacenter = ToldDatacenter(None);
+        EnrolRequest { token: *b"abcdefgh", name, rpc, http, former: true, csr: vec![1, 2, 3], understands, datacenter }
     }
 
     fn answers() -> Vec<EnrolAnswer> {
@@ -220,9 +229,10 @@ mod tests {
             },
             contacts: vec!["h:1".to_owned()],
             cluster_version: ToldVersion(3),
+            datacenter: ToldDatacenter(None),
         };
         let codes =
-            (1..=11).map(|byte| EnrolAnswer::Refused { code: RefusalCode::from_byte(byte), why: "no".to_owned() });
+            (1..=12).map(|byte| EnrolAnswer::Refused { code: RefusalCode::from_byte(byte), why: "no".to_owned() });
         let others = [
             EnrolAnswer::Granted(granted),
             EnrolAnswer::NotMember { promised: true },
@@ -265,6 +275,18 @@ mod tests {
         assert_eq!(answers()[1].encode(), [2, 1]);
         assert_eq!(answers()[3].encode(), b"\x03\x03h:1");
         assert_eq!(answers()[4].encode(), b"\x04\x01\x02no");
+    }
+
+    #[test]
+    fn the_datacenter_follows_the_bytes_that_older_versions_read() {
+        let datacenter = ToldDatacenter(Some("eu1".to_owned()));
+        let named = EnrolRequest { datacenter: datacenter.clone(), ..request() };
+        assert_eq!(named.encode(), [request().encode().as_slice(), b"\x03eu1"].concat());
+        assert_eq!(EnrolRequest::decode(&named.encode()), Ok(named));
+        let EnrolAnswer::Granted(granted) = answers().remove(0) else { panic!("not granted") };
+        let named = EnrolAnswer::Granted(Granted { datacenter, ..granted });
+        assert_eq!(named.encode(), [answers()[0].encode().as_slice(), b"\x03eu1"].concat());
+        assert_eq!(EnrolAnswer::decode(&named.encode()), Ok(named));
     }
 
     proptest! {

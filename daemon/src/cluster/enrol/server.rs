@@ -11,6 +11,7 @@ use crate::clock::rate::{Rate, RateConfig};
 use crate::cluster::FoundingPromise;
 use crate::cluster::audit::{Audit, Refusal, by_token, origin};
 use crate::cluster::ca::ProvenKey;
+use crate::cluster::datacenter::ToldDatacenter;
 use crate::cluster::identity::{Authority, AuthorityError, Signed};
 use crate::cluster::liveness::AgentLiveness;
 use crate::cluster::token::{Bound, Purpose, Signer, Token, TokenId, prove, public_key};
@@ -45,6 +46,8 @@ pub struct EnrollerParts {
     pub epoch: u32,
     /// When each host with an agent was heard last.
     pub agents: AgentLiveness,
+    /// The name of the datacenter that this member uses.
+    pub datacenter: String,
 }
 
 /// Admits nodes to this cluster.
@@ -180,6 +183,9 @@ impl Enroller {
         }
         self.check_member(&request.name)?;
         self.check_program(request)?;
+        if let Some(why) = request.datacenter.misfit(&self.parts.datacenter) {
+            return Err(denied(RefusalCode::Datacenter, Refusal::NotAllowed, why).into());
+        }
         let role = self.use_token(from, request, spki).await?;
         let node_id = match self.admitted_before(request).filter(|_| has_joined) {
             Some(node_id) => node_id,
@@ -197,7 +203,8 @@ impl Enroller {
         let (cluster_id, epoch) = (consensus.identity().cluster_id, self.parts.epoch);
         let cluster_version = consensus.cluster_version().map_err(|error| not_now(chain(&error)))?;
         let cluster_version = ToldVersion(cluster_version);
-        Ok(Granted { cluster_id, epoch, node_id, role, signed, contacts, cluster_version })
+        let datacenter = ToldDatacenter(Some(self.parts.datacenter.clone()));
+        Ok(Granted { cluster_id, epoch, node_id, role, signed, contacts, cluster_version, datacenter })
     }
 
     /// Verifies that the client holds the token's secret. Returns the token as it was before this request.

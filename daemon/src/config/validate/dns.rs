@@ -2,7 +2,6 @@
 
 use super::super::listen::exclude_each_other;
 use super::super::settings::Origin;
-use super::super::value::Setting;
 use super::{Check, Typed, keys};
 use crate::dns::{DnsConfig, DnsOverrides, RecordRules, TcpLimits, UdpLimits};
 use crate::http::HttpConfig;
@@ -70,11 +69,6 @@ impl Check<'_> {
             udp_bytes_max: self.if_set(&keys::DNS_UDP_BYTES_MAX),
             marks_truncated: self.if_set(&keys::DNS_MARK_TRUNCATED),
         }
-    }
-
-    /// Returns the value of a key, unless it is the default because nothing sets it.
-    fn if_set<T: Setting>(&self, key: &Typed<T>) -> Option<T> {
-        (self.settings.origin(key) != Origin::Default).then(|| self.get(key))
     }
 
     /// Returns a duration in whole seconds, the unit of DNS records.

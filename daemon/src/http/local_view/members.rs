@@ -21,9 +21,10 @@ fn member(context: &Context, id: u64, info: &NodeInfo) -> AgentMember {
     let (addr, port) = info.address().rsplit_once(':').unwrap_or_else(|| (info.address(), ""));
     let uuid = node_uuid(context.cluster.consensus.identity().cluster_id, id);
     let build = format!("{CONSUL_VERSION}:");
+    let datacenter = context.host.datacenter.name();
     let tags = [
         ("role", "consul"),
-        ("dc", context.host.config.datacenter.as_str()),
+        ("dc", datacenter.as_str()),
         ("id", &uuid),
         ("build", &build),
         ("port", port),
@@ -47,7 +48,7 @@ pub(crate) fn described(host: &Host, is_server: bool, member: AgentMember, stats
     let meta = node.meta.iter().flatten();
     AgentSelf {
         config: AgentConfig {
-            datacenter: host.config.datacenter.clone(),
+            datacenter: host.datacenter.name().to_string(),
             node_name: host.node_name.clone(),
             node_id: member.tags.get("id").cloned().unwrap_or_default(),
             revision: String::new(),
@@ -149,7 +150,7 @@ pub(crate) fn with_agent(name: &str, node: &Node<'_>, datacenter: &str) -> Agent
 
 fn agent(context: &Context, view: &View, host: &AgentHost<'_>) -> Result<AgentMember, ApiError> {
     let node = view.node(host.name)?.map(|row| row.value).unwrap_or_default();
-    let member = with_agent(host.name, &node, &context.host.config.datacenter);
+    let member = with_agent(host.name, &node, &context.host.datacenter.name());
     Ok(AgentMember { status: member_status(view, host.name)?, ..member })
 }
 

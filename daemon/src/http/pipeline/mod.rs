@@ -202,9 +202,9 @@ async fn respond(
         Found::Route { at, rest } => {
             let route = &ROUTES[at];
             let options = ReadOptions::default();
-            let Host { config, node_name, .. } = node.host();
+            let Host { datacenter, node_name, .. } = node.host();
             let node_name = client.agent().map_or(node_name.as_str(), |host| &host.name);
-            let datacenter = &config.datacenter;
+            let datacenter = &datacenter.name();
             let (uri, headers) = (&parts.uri, &parts.headers);
             let asker = Caller::of(rights::who(client, &query, headers));
             let mut request = ApiRequest { client, asker, uri, headers, rest, query, datacenter, node_name, options };
@@ -347,7 +347,7 @@ async fn member(
     {
         return Ok(elsewhere);
     }
-    read_parameters(&context.host, route, request)?;
+    read_parameters(route, request)?;
     request.asker = context.cluster.access.seen_from(request.asker, request.client.address());
     let admitted = context.admit(route, request).await?;
     let response = match route.handler {
@@ -382,7 +382,7 @@ async fn without_server(
     match route.handler {
         Handler::Process(answer) => answer(NodeState::Agent(agent), request),
         Handler::Agent(answer) => {
-            read_parameters(&agent.host, route, request)?;
+            read_parameters(route, request)?;
             agent.admit(route, request).await?;
             answer(agent.of_agent(), request, body).await
         }
@@ -403,12 +403,12 @@ async fn without_server(
 }
 
 /// Checks the parameters that several routes have.
-fn read_parameters(host: &Host, route: &Route, request: &mut ApiRequest<'_>) -> Result<(), ApiError> {
+fn read_parameters(route: &Route, request: &mut ApiRequest<'_>) -> Result<(), ApiError> {
     if route.reads != Reads::Nothing && route.writes != Writes::BodyDecides {
         request.options = request.query.read_options(request.headers)?;
     }
     if let Some(named) = request.query.first(DC.name).filter(|_| route.takes(DC)) {
-        check_datacenter(named, &host.config.datacenter)?;
+        check_datacenter(named, request.datacenter)?;
     }
     Ok(())
 }

@@ -147,7 +147,7 @@ async fn make(agent: &AgentNode, pending: &PendingChange) -> ApiResult {
         headers: &headers,
         rest: b"",
         query,
-        datacenter: &agent.host.config.datacenter,
+        datacenter: &agent.host.datacenter.name(),
         node_name: &agent.host.node_name,
         options: ReadOptions::default(),
     };

@@ -51,6 +51,8 @@ pub(crate) mod name {
     pub(crate) const CONTACTS: HeaderName = HeaderName::from_static("x-konsul-contacts");
     /// Identifies the rights of clients without a token, on which DNS replies depend.
     pub(crate) const DNS_RIGHTS: HeaderName = HeaderName::from_static("x-konsul-dns-rights");
+    /// The name of the datacenter, for a host without a server.
+    pub(crate) const DATACENTER: HeaderName = HeaderName::from_static("x-konsul-datacenter");
     /// The answering server did not begin the request of a host without one, so another server may process it.
     pub(crate) const UNPROCESSED: HeaderName = HeaderName::from_static("x-konsul-unprocessed");
     /// Whether the row existed that a change concerns.

@@ -2,6 +2,7 @@
 
 use crate::acl::Guard;
 use crate::backup::Reported;
+use crate::cluster::datacenter;
 use crate::http::context::{ApiRequest, Context};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -47,12 +48,14 @@ async fn problems(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         Box::pin(context.blocking.answer(question, &permit, seen, wait)).await?;
     }
     let stalled_disks = Box::pin(context.cluster.consensus.member_disks().stalled());
-    let (status, stalled_disks) = tokio::join!(Box::pin(describe(context)), stalled_disks);
+    let datacenters = Box::pin(datacenter::of_members(&context.cluster.consensus, request.datacenter));
+    let (status, stalled_disks, datacenters) = tokio::join!(Box::pin(describe(context)), stalled_disks, datacenters);
     let facts = Facts {
         status,
         stalled_disks,
         certificates: Certificates::of(&context.cluster.certificates),
         datacenter: request.datacenter.to_owned(),
+        datacenters,
         now_ms: context.host.clock.wall().as_millis(),
         problems_max: if request.query.has("all") { usize::MAX } else { PROBLEMS_MAX },
     };

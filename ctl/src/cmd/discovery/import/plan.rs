@@ -83,7 +83,7 @@ fn settings(source: &Inventory, here: &Destination) -> Vec<Item<Object>> {
         let step = if here.is_consul {
             format!("Set up Consul with datacenter = \"{there}\"")
         } else {
-            format!("Set http.datacenter = \"{there}\" on each server and agent, and restart them")
+            format!("Set http.datacenter = \"{there}\" on each server, and restart them")
         };
         let why = format!(
             "this cluster is {}, so ?dc={there} and names like web.service.{there}.consul fail here. {step}",

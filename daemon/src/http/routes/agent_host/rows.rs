@@ -252,12 +252,13 @@ fn answer(context: &Context, hash: &str, mut response: Response<Body>) -> ApiRes
     let headers = response.headers_mut();
     headers::contact_meta(headers, context.contact());
     headers.insert(name::CONTACTS, HeaderValue::from(contacts.number()));
-    let Contacts { pin, servers, revoked, dns_rights } = contacts;
+    let Contacts { pin, servers, revoked, dns_rights, datacenter } = contacts;
     headers.insert(name::HASH, text_value(hash));
     headers.insert(name::PIN, pin);
     headers.insert(name::SERVERS, servers);
     headers.insert(name::REVOKED, revoked);
     headers.insert(name::DNS_RIGHTS, dns_rights);
+    headers.insert(name::DATACENTER, datacenter);
     headers.insert(name::CONNECTIONS, HeaderValue::from(CONNECTIONS_PER_HOST_MAX));
     Ok(response)
 }
@@ -280,6 +281,7 @@ fn contacts_of(context: &Context) -> Result<Contacts, ApiError> {
         servers: text_value(&servers.join(",")),
         revoked: text_value(&revoked.to_string()),
         dns_rights: HeaderValue::from(dns_rights),
+        datacenter: text_value(&context.host.datacenter.name()),
     })
 }
 

@@ -33,7 +33,8 @@ fn ready(node: NodeState<'_>, request: &ApiRequest<'_>) -> Response<Body> {
         NodeState::Waiting(waiting, _) => health(request, vec![waiting.why_no_member()], Vec::new()),
         NodeState::Member(context) => member_ready(context, request),
         NodeState::Agent(agent) => {
-            let (reasons, warnings) = (agent_not_ready(agent), agent.pending.described().into_iter().collect());
+            let reasons = agent_not_ready(agent);
+            let warnings = agent.pending.described().into_iter().chain(agent.host.datacenter.misfit()).collect();
             let server = Some(agent.upstream.server().unwrap_or_default());
             respond(request, &Health { ok: reasons.is_empty(), reasons, warnings, server })
         }

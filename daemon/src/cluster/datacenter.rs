@@ -1,0 +1,110 @@
+//! The name of the datacenter, which belongs to the cluster but is not in its log.
+//!
+//! A host without `http.datacenter` learns the name when it joins, and an agent also from the server that it uses. A configured name always
+//! applies. If it differs, a new server is refused, a member is reported as a problem, and an agent warns.
+
+use crate::raft::{Consensus, MemberStatus};
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use konsul_state::{Decode, DecodeError, Encode, Reader, Writer};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The request for the name that a member uses, and the first byte of the answer.
+pub const MARK: u8 = b'd';
+/// A member that does not answer must not delay the list of problems.
+const ASK_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// The name at the end of a message about joining, where versions before 0.4.0 ignore it. `None`: the sender names none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ToldDatacenter(pub Option<String>);
+
+impl Encode for ToldDatacenter {
+    fn put(&self, to: &mut Writer) {
+        if let Some(name) = &self.0 {
+            to.str(name);
+        }
+    }
+}
+
+impl Decode<'_> for ToldDatacenter {
+    fn get(from: &mut Reader<'_>, name: &'static str) -> Result<ToldDatacenter, DecodeError> {
+        Ok(ToldDatacenter(if from.rest().is_empty() { None } else { Some(from.str(name)?.to_owned()) }))
+    }
+}
+
+impl ToldDatacenter {
+    /// Returns the reason why a host that is configured with this name does not fit its cluster, or `None` if it does.
+    pub fn misfit(&self, of_cluster: &str) -> Option<String> {
+        let configured = self.0.as_ref().filter(|configured| *configured != of_cluster)?;
+        Some(format!(
+            "the cluster is the datacenter {of_cluster}, but this host has http.datacenter = {configured:?}; remove or \
+             correct this key, and restart the host's konsuld"
+        ))
+    }
+}
+
+/// The name that the HTTP API of this host uses. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Datacenter {
+    configured: Option<Arc<String>>,
+    of_cluster: Arc<ArcSwap<String>>,
+}
+
+impl Datacenter {
+    /// `of_cluster`: the name of the cluster, as far as this host knows it.
+    pub fn new(configured: Option<String>, of_cluster: String) -> Datacenter {
+        Datacenter { configured: configured.map(Arc::new), of_cluster: Arc::new(ArcSwap::from_pointee(of_cluster)) }
+    }
+
+    pub fn name(&self) -> Arc<String> {
+        self.configured.clone().unwrap_or_else(|| self.of_cluster.load_full())
+    }
+
+    /// Records the name that a server uses, and warns if another one is configured.
+    pub fn learn(&self, of_cluster: &str) {
+        self.of_cluster.store(Arc::new(of_cluster.to_owned()));
+        if let Some(why) = self.misfit() {
+            tracing::warn!("{why}");
+        }
+    }
+
+    /// Describes a configured name that differs from that of the cluster.
+    pub fn misfit(&self) -> Option<String> {
+        ToldDatacenter(self.configured.as_deref().cloned()).misfit(&self.of_cluster.load())
+    }
+}
+
+/// A member, and the name that it uses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberDatacenter {
+    pub member: String,
+    pub name: String,
+}
+
+/// Answers the request of another member.
+pub fn answer(own: &str) -> Bytes {
+    [&[MARK], own.as_bytes()].concat().into()
+}
+
+/// Returns the names that the members use, the lowest node id first. Members that do not answer or run a version before 0.4.0 are missing.
+pub async fn of_members(consensus: &Consensus, own: &str) -> Vec<MemberDatacenter> {
+    let status = consensus.status();
+    let myself = status.node.id;
+    let mut members = status.members;
+    members.sort_by_key(|member| member.peer.id);
+    let mut questions = Vec::new();
+    for MemberStatus { peer, .. } in members {
+        questions.push(async move {
+            let name = if peer.id == myself {
+                own.to_owned()
+            } else {
+                let answer = consensus.ask_member(&peer, &[MARK], ASK_TIMEOUT).await.ok()?;
+                str::from_utf8(answer.strip_prefix(&[MARK])?).ok()?.to_owned()
+            };
+            Some(MemberDatacenter { member: peer.info.name, name })
+        });
+    }
+    join_all(questions).await.into_iter().flatten().collect()
+}

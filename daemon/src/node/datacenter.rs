@@ -1,0 +1,30 @@
+//! Stores the name of the datacenter that a server learned when it joined.
+
+use super::NodeError;
+use crate::cluster::datacenter::ToldDatacenter;
+use crate::config::Config;
+use crate::durable::{self, DurableError};
+use std::io::ErrorKind;
+
+/// The file with the name in the data directory.
+const FILE: &str = "datacenter";
+
+/// Stores the name. A leader with a version before 0.4.0 names none.
+pub(super) fn store(config: &Config, told: &ToldDatacenter) -> Result<(), DurableError> {
+    let Some(name) = &told.0 else { return Ok(()) };
+    durable::write(&config.storage.data_dir.join(FILE), name.as_bytes())
+}
+
+/// Returns the stored name, unless the configuration has one.
+pub(super) fn learned(config: &Config) -> Result<Option<String>, NodeError> {
+    if config.cluster.datacenter.is_some() {
+        return Ok(None);
+    }
+    let path = config.storage.data_dir.join(FILE);
+    match std::fs::read_to_string(&path) {
+        Ok(name) => Ok(Some(name.trim_end().to_owned())),
+        // A directory that this process cannot use is reported, with advice, when the storage is opened there.
+        Err(error) if error.kind() == ErrorKind::NotFound || !path.exists() => Ok(None),
+        Err(source) => Err(NodeError::Datacenter { path, source }),
+    }
+}
