@@ -180,7 +180,6 @@ impl Joined {
         let (agent, checks) = build::agent(&config, catalog.clone(), &metrics, &reload);
         let [https, issuers] = [ports.https, ports.issuers].map(|port| with_certificate(&config, port));
         let tls = tls_ports(&config, None, https, issuers, &tasks, &stop)?;
-        let listeners = Listeners { tls, ..ports.http };
         let host = build::host(&config, &limits, &metrics, clock, ports.list);
         let datacenter = host.datacenter.clone();
         let (pending, leaves) = (PendingChanges::load(&config.storage.data_dir), Arc::<AtomicBool>::default());
@@ -196,7 +195,7 @@ impl Joined {
             lobby,
             tasks: tasks.clone(),
         };
-        let task = http_runtime.spawn(http::serve_agent(listeners, parts, stop_http.clone()));
+        let task = http_runtime.spawn(http::serve_agent(Listeners { tls, ..ports.http }, parts, stop_http.clone()));
         let dns = ForwarderParts {
             sockets: ports.dns,
             config: config.dns.clone(),
