@@ -18,11 +18,12 @@ use crate::http::{HttpLimits, HttpsConfig};
 use crate::storage::PAGE_BYTES;
 use crate::telemetry::LogConfig;
 use crate::telemetry::trace::TraceConfig;
-use crate::tls::{ClientFiles, ClientTlsConfig, is_node_name};
+use crate::tls::{CheckTls, ClientFiles, ClientTlsConfig, is_node_name};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// More voters slow down every write without making the cluster safer.
@@ -59,6 +60,7 @@ pub(super) fn build(settings: &Settings, tls_off: Option<&Origin>, default_name:
         sealing_key_file: check.get(&keys::CLUSTER_SEALING_KEY_FILE),
         join_token_file,
         join_rate: check.join_rate(),
+        datacenter: check.if_set(&keys::HTTP_DATACENTER),
     };
     Ok(Config { node, storage, raft, peer, tls, cluster, discovery, http, agent, dns, log, traces })
 }
@@ -73,18 +75,25 @@ impl Check<'_> {
         self.settings.get(key)
     }
 
+    /// Returns the value of a key, unless it is the default because nothing sets it.
+    fn if_set<T: Setting>(&self, key: &Typed<T>) -> Option<T> {
+        (self.settings.origin(key) != Origin::Default).then(|| self.get(key))
+    }
+
     /// Reports a problem at the place where this key was set.
     fn refuse(&mut self, key: &Key, text: impl Into<String>) {
         self.problems.push(Problem::of(key, &self.settings.origin(key), text));
     }
 
-    fn agent(&self) -> AgentConfig {
+    fn agent(&mut self) -> AgentConfig {
         let split = |pair: String| pair.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
         let host_meta = self.get(&keys::NODE_META).into_iter().flatten().filter_map(split).collect();
+        let client = self.certificate(&keys::AGENT_CHECK_CERT_FILE, &keys::AGENT_CHECK_KEY_FILE);
         AgentConfig {
             services_dir: self.get(&keys::AGENT_SERVICES_DIR),
             scripts: self.get(&keys::AGENT_SCRIPT_CHECKS),
             host_meta,
+            tls: CheckTls { client, ca_file: self.get(&keys::AGENT_CHECK_CA_FILE) },
         }
     }
 
@@ -330,25 +339,23 @@ impl Check<'_> {
         }
     }
 
-    fn https(&mut self) -> HttpsConfig {
-        let files = match (self.get(&keys::HTTPS_CERT_FILE), self.get(&keys::HTTPS_KEY_FILE)) {
-            (Some(cert_file), Some(key_file)) => Some(ClientFiles { cert_file, key_file }),
-            (None, None) => None,
+    /// Returns the files of a certificate and its key, which need each other.
+    fn certificate(&mut self, cert: &Typed<Option<PathBuf>>, key: &Typed<Option<PathBuf>>) -> Option<ClientFiles> {
+        match (self.get(cert), self.get(key)) {
+            (Some(cert_file), Some(key_file)) => return Some(ClientFiles { cert_file, key_file }),
+            (None, None) => {}
             (Some(_), None) => {
-                self.refuse(
-                    &keys::HTTPS_CERT_FILE,
-                    "`https.cert_file` needs `https.key_file`, the key of that certificate",
-                );
-                None
+                self.refuse(cert, format!("`{}` needs `{}`, the key of that certificate", cert.path, key.path))
             }
             (None, Some(_)) => {
-                self.refuse(
-                    &keys::HTTPS_KEY_FILE,
-                    "`https.key_file` needs `https.cert_file`, the certificate of that key",
-                );
-                None
+                self.refuse(key, format!("`{}` needs `{}`, the certificate of that key", key.path, cert.path))
             }
-        };
+        }
+        None
+    }
+
+    fn https(&mut self) -> HttpsConfig {
+        let files = self.certificate(&keys::HTTPS_CERT_FILE, &keys::HTTPS_KEY_FILE);
         let tls = ClientTlsConfig { files, client_ca_file: self.get(&keys::HTTPS_CLIENT_CA_FILE) };
         let listen = self.get(&keys::HTTPS_LISTEN).unwrap_or_default();
         let issuer_listen = self.get(&keys::HTTPS_ISSUER_LISTEN).unwrap_or_default();
