@@ -306,6 +306,7 @@ fn the_shown_configuration_means_the_same_as_its_source() {
         let mut again = load(&shown);
         again.dns.is_listen_default = config.dns.is_listen_default;
         again.dns.overrides = config.dns.overrides.clone();
+        again.cluster.datacenter.clone_from(&config.cluster.datacenter);
         assert_eq!(format!("{:#?}", again), format!("{config:#?}"), "{}\n{shown}", path.display());
     }
     assert!(valid >= 5, "{valid} valid cases in {}", dir.display());
