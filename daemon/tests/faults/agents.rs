@@ -9,6 +9,7 @@ use crate::support::members::{call, wait_audited};
 use crate::support::wait::so;
 use crate::support::{Reply, konsulctl, wait_until};
 use konsuld::cluster::agent_entry::AgentIdentity;
+use konsuld::cluster::datacenter::ToldDatacenter;
 use konsuld::cluster::enrol::{self, Answer, Applicant};
 use konsuld::cluster::identity::IdentityFiles;
 use konsuld::cluster::token::{Purpose, Token};
@@ -257,6 +258,7 @@ fn a_token_for_agents_admits_no_member() {
         http: String::new(),
         former: false,
         understands: SupportedVersions::OWN,
+        datacenter: ToldDatacenter(None),
         key: KeyPair::generate().unwrap(),
     };
     let address = format!("{}:8300", server.http.ip());

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use konsul_api::audit::AuditRow;
 use konsuld::clock::Clock;
 use konsuld::cluster::ca::{Ca, Subject, Term, request};
+use konsuld::cluster::datacenter::ToldDatacenter;
 use konsuld::cluster::enrol::{Answer, Applicant, EnrolRequest, Envelope, RefusalCode, ask};
 use konsuld::cluster::identity::IdentityFiles;
 use konsuld::cluster::token::{Purpose, Token};
@@ -57,6 +58,7 @@ impl Attacker {
             http: String::new(),
             former: false,
             understands: konsuld::raft::SupportedVersions::OWN,
+            datacenter: ToldDatacenter(None),
             key,
         }
     }
@@ -81,6 +83,7 @@ impl Attacker {
             former: false,
             csr: request().unwrap().1,
             understands: konsuld::raft::SupportedVersions::OWN,
+            datacenter: ToldDatacenter(None),
         };
         let request = Envelope { body: &body.encode(), proof: None }.encode();
         let trust = JoinTrust::Pinned(pin);
