@@ -112,58 +112,7 @@ impl Consensus {
     ///
     /// An `async fn` is compiled in the crate that polls it. With the box, openraft is compiled once, and as part of this crate.
     pub fn start(parts: Parts, form: bool) -> BoxFuture<'static, Result<Consensus, StartError>> {
-        Box::pin(Consensus::assemble(parts, form))
-    }
-
-    async fn assemble(parts: Parts, form: bool) -> Result<Consensus, StartError> {
-        let inflight_bytes_max = parts.config.inflight_bytes_max;
-        let hints = parts.config.hints.clone();
-        let replica = Arc::new(build(parts).await?);
-        let proposer = Proposer::new(Arc::clone(&replica), inflight_bytes_max);
-        let reads = ReadGate::new(Arc::clone(&replica));
-        let membership = Membership::new(Arc::clone(&replica), proposer.clone());
-        let announcer = Announcer::new(Arc::clone(&replica), membership.clone(), hints);
-        let comparison = StateComparison::new(Arc::clone(&replica), proposer.clone(), membership.clone());
-        let disks = DiskMonitor::new(Arc::clone(&replica));
-        let sessions = SessionRenewal { replica: Arc::clone(&replica) };
-        let server = PeerServer {
-            replica: Arc::clone(&replica),
-            proposer: proposer.clone(),
-            reads: reads.clone(),
-            membership: membership.clone(),
-            announcer: announcer.clone(),
-            comparison: comparison.clone(),
-            disks: disks.clone(),
-            sessions: sessions.clone(),
-        };
-        // This must happen before the first connection.
-        disks.watch_disks();
-        replica.raft.run();
-        let gauges = Gauges { replica: Arc::clone(&replica), proposer: proposer.clone(), log_ends: Arc::default() };
-        let liveness = CoreLiveness::start(&replica);
-        tracker::start(&replica, &announcer, &gauges);
-        let member_disks = MemberDisks::new(Arc::clone(&replica));
-        replica.tasks.spawn(member_disks.clone().watch_room());
-        if form {
-            let first = BTreeMap::from([(replica.identity.node_id, replica.info())]);
-            let formed = replica.raft.initialize(first).await;
-            formed.map_err(|source| StartError::Form { source: Box::new(source) })?;
-        }
-        let inner = Inner {
-            replica,
-            proposer,
-            reads,
-            membership,
-            announcer,
-            comparison,
-            disks,
-            member_disks,
-            sessions,
-            server,
-            liveness,
-            gauges,
-        };
-        Ok(Consensus { inner: Arc::new(inner) })
+        Box::pin(assemble(parts, form))
     }
 
     /// Returns the part that reads and changes the membership.
@@ -406,6 +355,58 @@ pub fn behind(consensus: &Consensus, index: u64) -> Option<Duration> {
 pub async fn begin_drain(consensus: &Consensus) {
     consensus.inner.replica.participation.set_draining();
     consensus.membership().hand_over().await;
+}
+
+/// Builds the replica and the parts on top of it, and starts their tasks.
+async fn assemble(parts: Parts, form: bool) -> Result<Consensus, StartError> {
+    let inflight_bytes_max = parts.config.inflight_bytes_max;
+    let hints = parts.config.hints.clone();
+    let replica = Arc::new(build(parts).await?);
+    let proposer = Proposer::new(Arc::clone(&replica), inflight_bytes_max);
+    let reads = ReadGate::new(Arc::clone(&replica));
+    let membership = Membership::new(Arc::clone(&replica), proposer.clone());
+    let announcer = Announcer::new(Arc::clone(&replica), membership.clone(), hints);
+    let comparison = StateComparison::new(Arc::clone(&replica), proposer.clone(), membership.clone());
+    let disks = DiskMonitor::new(Arc::clone(&replica));
+    let sessions = SessionRenewal { replica: Arc::clone(&replica) };
+    let server = PeerServer {
+        replica: Arc::clone(&replica),
+        proposer: proposer.clone(),
+        reads: reads.clone(),
+        membership: membership.clone(),
+        announcer: announcer.clone(),
+        comparison: comparison.clone(),
+        disks: disks.clone(),
+        sessions: sessions.clone(),
+    };
+    // This must happen before the first connection.
+    disks.watch_disks();
+    replica.raft.run();
+    let gauges = Gauges { replica: Arc::clone(&replica), proposer: proposer.clone(), log_ends: Arc::default() };
+    let liveness = CoreLiveness::start(&replica);
+    tracker::start(&replica, &announcer, &gauges);
+    let member_disks = MemberDisks::new(Arc::clone(&replica));
+    replica.tasks.spawn(member_disks.clone().watch_room());
+    if form {
+        let first = BTreeMap::from([(replica.identity.node_id, replica.info())]);
+        let formed = replica.raft.initialize(first).await;
+        formed.map_err(|source| StartError::Form { source: Box::new(source) })?;
+    }
+    let inner = Inner {
+        replica,
+        proposer,
+        reads,
+        membership,
+        announcer,
+        comparison,
+        disks,
+        member_disks,
+        sessions,
+        server,
+        liveness,
+        gauges,
+    };
+    Ok(Consensus { inner: Arc::new(inner) })
 }
 
 /// Builds the raft core, which does not run yet.
