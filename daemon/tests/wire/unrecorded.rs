@@ -20,6 +20,7 @@ fn requests_of_todays_clients_are_answered_as_consul_answers_them() {
     server.reaches_every_id();
     server.runs_prepared_queries_with_their_token();
     server.explains_whole_transactions();
+    server.lists_the_events_for_its_host();
     server.keeps_metadata_of_members();
     server.describes_external_hosts();
     server.counts_every_answer();
@@ -136,6 +137,16 @@ impl Server {
         assert_eq!(answer["Errors"], errors);
         let events = self.send("GET", "/v1/event/list", "");
         assert_eq!((events.header("X-Consul-Knownleader"), events.header("X-Consul-Index")), (None, Some("1")));
+    }
+
+    fn lists_the_events_for_its_host(&self) {
+        for event in ["all", "here?node=%5Ewi", "elsewhere?node=%5Edb"] {
+            self.put(&format!("/v1/event/fire/{event}"), &Value::Null);
+        }
+        let index = self.send("GET", "/v1/event/list", "").header("X-Consul-Index").map(str::to_owned);
+        let events = self.get(&format!("/v1/event/list?wait=10ms&index={}", index.expect("a list has an index")));
+        let names: Vec<&Value> = events.as_array().into_iter().flatten().map(|event| &event["Name"]).collect();
+        assert_eq!(names, ["all", "here"]);
     }
 
     fn keeps_metadata_of_members(&self) {

@@ -9,7 +9,7 @@ use crate::http::context::{ApiRequest, Context};
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::read::query::{Answer, Query, ReadResult};
+use crate::http::read::query::{Answer, Large, Query, ReadResult};
 use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder};
 use crate::watch::Topic;
 use konsul_state::{Event, Index, Level, Resource, StateError, View, Watched};
@@ -94,6 +94,18 @@ impl EventList {
         EventList { name: name.map(Cow::into_owned), host: request.node_name.to_owned(), pretty: request.pretty() }
     }
 
+    /// The index is that of the newest event in the list.
+    fn read(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<ReadResult, ApiError> {
+        let (mut newest, mut events) = (Index::new(1), Vec::new());
+        for row in view.events()? {
+            if guard.shows_event(row.value.name) && self.has(&row.value, view)? {
+                newest = row.create_index;
+                events.push(described(&row.value, row.create_index));
+            }
+        }
+        ReadResult::of(newest, seen, || Answer::serialized(&events, self.pretty, limits))
+    }
+
     fn has(&self, event: &Event<'_>, view: &View) -> Result<bool, StateError> {
         if self.name.as_ref().is_some_and(|name| name != event.name) || !matches(event.node_filter, &self.host) {
             return Ok(false);
@@ -125,16 +137,17 @@ impl Query for EventList {
         false
     }
 
-    /// The index is that of the newest event in the list.
+    /// The filters of 256 events can take seconds to compile, so a thread that serves requests compiles none.
     fn look(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {
-        let (mut newest, mut events) = (Index::new(1), Vec::new());
-        for row in view.events()? {
-            if guard.shows_event(row.value.name) && self.has(&row.value, view)? {
-                newest = row.create_index;
-                events.push(described(&row.value, row.create_index));
-            }
+        let has_filter = |event: &Event<'_>| !event.node_filter.is_empty() || !event.service_filter.is_empty();
+        if view.events()?.iter().any(|row| has_filter(&row.value)) {
+            return Ok(None);
         }
-        ReadResult::of(newest, seen, || Answer::serialized(&events, self.pretty, limits)).map(Some)
+        self.read(view, guard, seen, limits).map(Some)
+    }
+
+    fn large(&self, view: &View, guard: &Guard, limits: &LiveLimits) -> Result<Large, ApiError> {
+        self.read(view, guard, 0, limits).map(Large::Whole)
     }
 }
 
