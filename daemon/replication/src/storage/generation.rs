@@ -13,7 +13,7 @@
 //! After a failed flush it is unknown which pages are on disk: the kernel reports the loss once, and a second flush succeeds. So the first
 //! failure removes the `TRUST` file. Damaged content removes it as well, and so do SIGBUS and SIGSEGV, which a damaged page can cause.
 //!
-//! A state that can be trusted may still be damaged, so each start reads all of it and compares it with its [`Seal`].
+//! A state that can be trusted may still be damaged, so each start checks its records, and after a clean stop also its [`Seal`].
 //!
 //! Each generation of the content has a directory of its own, `gen-<n>`, and the `TRUST` file names the one in use. To replace the content,
 //! a new directory is filled and synced, and then a new `TRUST` file is written. A crash leaves either the old content or the new one.
@@ -88,10 +88,7 @@ impl GenerationError {
             GenerationError::Env { source: EnvError::Open { source, .. } } => env::is_damage(source),
             GenerationError::Tables { source } | GenerationError::Check { source } => is_damage(source),
             GenerationError::Changed { .. } => true,
-            // The disk cannot read a sector. Another file gets other sectors.
-            GenerationError::File { op: READ_STATE, source, .. } => {
-                source.raw_os_error() == Some(Errno::IO.raw_os_error())
-            }
+            GenerationError::File { op: READ_STATE, source, .. } => is_bad_sector(source),
             GenerationError::File { .. }
             | GenerationError::Env { source: EnvError::MakeDir { .. } | EnvError::Lock { .. } }
             | GenerationError::Sync { .. } => false,
@@ -115,6 +112,11 @@ pub(super) fn is_damage(error: &StateError) -> bool {
         | StateError::Version { .. }
         | StateError::TooMuchToUndo => false,
     }
+}
+
+/// Whether the disk cannot read a sector. Another file gets other sectors.
+fn is_bad_sector(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(Errno::IO.raw_os_error())
 }
 
 /// Makes the next start rebuild the state in `dir` if this process gets SIGBUS or SIGSEGV. Otherwise that start would read the same page.
@@ -261,14 +263,17 @@ impl Generations {
         }
     }
 
-    /// Opens a generation, and compares it with its seal.
+    /// Opens a generation, and compares it with its seal and with the checksum of its records.
     fn open_checked(&self, trusted: Trusted, metrics: &StorageMetrics) -> Result<Generation, GenerationError> {
         let Trusted { number, seal } = trusted;
         if let Some(seal @ Seal::File(_)) = seal {
             let path = data_file(&self.path(number));
             let found = Seal::of_file(&path, Some(metrics)).map_err(failed(READ_STATE, &path))?;
-            return if found == seal { self.open_dir(number) } else { Err(GenerationError::Changed { path }) };
+            if found != seal {
+                return Err(GenerationError::Changed { path });
+            }
         }
+        // The records are checked after a clean stop as well, because the seal includes any damage from before that stop.
         // A damaged page can end the process in many ways, and the next start must not read it again.
         let path = self.dir.join(TRUST);
         durable::remove(&path).map_err(|source| failed("remove", &path)(io::Error::other(source)))?;
@@ -405,6 +410,9 @@ impl Generations {
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Err(Distrust::Absent)),
+            Err(e) if e.kind() == io::ErrorKind::InvalidData || is_bad_sector(&e) => {
+                return Ok(Err(Distrust::Damaged(chain(&failed("read", &path)(e)))));
+            }
             Err(e) => return Err(failed("read", &path)(e)),
         };
         let field = |name: &str| text.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix('='));

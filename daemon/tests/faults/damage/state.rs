@@ -65,6 +65,11 @@ fn an_intact_state_is_kept_and_a_damaged_one_is_rebuilt_after_a_stop_or_a_kill()
         assert_eq!(read_all(node, "marked")["marked"], MARKER);
     }
     node.wait_log(&["has changed since the node stopped"]);
+    // The checksum of the file, which a clean stop writes, includes earlier damage.
+    flip(&node.state_file(), MARKER);
+    node.terminate();
+    node.start();
+    assert_eq!(read_all(node, "marked")["marked"], MARKER);
 }
 
 #[test]

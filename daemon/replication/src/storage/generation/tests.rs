@@ -110,3 +110,16 @@ fn a_state_that_cannot_be_opened_is_replaced() {
     assert!(matches!(found, Some(Distrust::Damaged(_))), "{found:?}");
     after.adopt(after.fresh(None).unwrap()).unwrap();
 }
+
+#[test]
+fn a_state_whose_trust_file_is_damaged_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let before = generations(dir.path());
+    before.close(&before.adopt(before.fresh(None).unwrap()).unwrap()).unwrap();
+    fs::write(dir.path().join(TRUST), [0xff; 60]).unwrap();
+    let after = generations(dir.path());
+    let found = after.open(&StorageMetrics::default()).unwrap().err();
+    assert!(matches!(found, Some(Distrust::Damaged(_))), "{found:?}");
+    after.adopt(after.fresh(None).unwrap()).unwrap();
+    after.open(&StorageMetrics::default()).unwrap().unwrap();
+}
