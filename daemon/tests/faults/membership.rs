@@ -230,6 +230,23 @@ fn a_node_that_moved_announces_its_address_and_keeps_its_id_and_vote() {
 }
 
 #[test]
+fn two_nodes_that_moved_at_once_find_each_other_through_the_third() {
+    let mut cluster = Cluster::start(3);
+    cluster.wait_healthy();
+    let (leader, followers) = (cluster.leader(), cluster.followers());
+    // The node that stays lacks a write. So it cannot become the leader, which would hear both greetings.
+    cluster.nodes[followers[1]].terminate();
+    assert!(cluster.nodes[leader].client().put("a", "", b"kept").unwrap().is_true());
+    for at in [followers[0], leader] {
+        cluster.nodes[at].kill9();
+        cluster.move_node(at, &[]);
+    }
+    cluster.nodes.iter().for_each(Node::start);
+    cluster.wait_moved();
+    cluster.assert_digests_equal();
+}
+
+#[test]
 fn a_cluster_that_moved_as_a_whole_finds_itself() {
     let mut cluster = Cluster::start(3);
     assert!(cluster.nodes[0].client().put("a", "", b"kept").unwrap().is_true());

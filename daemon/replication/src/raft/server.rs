@@ -1,6 +1,6 @@
 //! Handles the requests of other members: openraft's messages, and our own.
 
-use super::announcer::Announcer;
+use super::announcer::{Announcer, addresses_in_use};
 use super::comparison::StateComparison;
 use super::disks::DiskMonitor;
 use super::members::{MemberService, RequestingMember};
@@ -129,6 +129,7 @@ impl PeerServer {
             Ok(Request::Change { request }) => self.membership.serve_change(request).await.encode(),
             Ok(Request::Greet { info, process }) => self.announcer.greeted(from, info, process).await.encode(),
             Ok(Request::Process) => self.announcer.process().encode(),
+            Ok(Request::Addresses) => addresses_in_use(&self.replica).encode(),
             Ok(Request::Report) => self.membership.published_report().map(Report).ok_or(Refusal::NotLeader).encode(),
             Ok(Request::Examine) => self.comparison.examined().encode(),
             Ok(Request::Judge { verdict }) => Fenced(self.comparison.judged(&verdict).await).encode(),

@@ -5,13 +5,15 @@
 //! is final, because ids are never granted twice, and node 7 stops.
 //!
 //! An address is accepted only from the node itself, over a connection that proved its identity, and only after the receiver has
-//! reached the node there. If the configuration of this node names another address of a member, that address is tried as well.
+//! reached the node there. If the configuration of this node or another member names another address of a member, that one is tried as well.
 
 mod discovered;
 mod new_address;
 mod process;
+mod second_hand;
 
 pub use process::DuplicateProcess;
+pub(super) use second_hand::addresses_in_use;
 
 use super::members::RequestingMember;
 use super::membership::{Change, ChangeError, Membership};
@@ -20,6 +22,7 @@ use super::replica::{Peer, Replica};
 use crate::peer::{CallError, ConnectError, HandshakeError, NotSentReason, RefusedCode};
 use crate::raft_types::NodeInfo;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use process::Processes;
 use rand::RngExt;
 use std::collections::HashMap;
@@ -89,6 +92,9 @@ impl Announcer {
             let wait = match self.reason_to_greet() {
                 Some(why) => {
                     self.greet_all(why).await;
+                    if why != Why::Leaving {
+                        Box::pin(self.greet_lost_members()).await;
+                    }
                     let jittered = pause.mul_f64(rand::rng().random_range(0.75..1.25));
                     let longest = if why == Why::Leaving { PAUSE_LEAVING_MAX } else { PAUSE_MAX };
                     pause = (pause * 2).min(longest);
@@ -190,6 +196,15 @@ impl Announcer {
         }
     }
 
+    /// Greets the members that do not answer, at the addresses that the others use for them.
+    async fn greet_lost_members(&self) {
+        let lost = second_hand::lost_members(&self.replica).await;
+        let greetings = lost.into_iter().map(|(member, address)| self.greet(member, Some(address)));
+        for (by, standing) in join_all(greetings).await.into_iter().flatten() {
+            self.takes_standing(&by, standing);
+        }
+    }
+
     /// Handles what another member reports about this node. Returns whether that is final, so that this node departs.
     pub(super) fn takes_standing(&self, by: &str, standing: Standing) -> bool {
         match standing {
@@ -230,7 +245,7 @@ impl Announcer {
         if let Some(address) = at
             && self.replica.pool.heard_at(other.id, &address)
         {
-            tracing::info!(node = other.id, %name, %address, "found a member at the configured address");
+            tracing::info!(node = other.id, %name, %address, "found a member at another address");
         }
         if let Ok(Err(Refusal::Unreadable(why))) = Answered::<Standing>::decode(&answer) {
             self.note_refusal(&name, &why);

@@ -11,7 +11,7 @@ use konsul_state::{DecodeError, Index, Outcome, Reader, Writer};
 use std::time::Duration;
 
 /// The highest kind of an answer.
-const KIND_MAX: u8 = 27;
+const KIND_MAX: u8 = 28;
 
 /// An answer, or the reason why the request was not processed.
 pub(in crate::raft) type Answered<A> = Result<A, Refusal>;
@@ -108,6 +108,10 @@ pub(in crate::raft) struct SessionRenewed(pub(in crate::raft) bool);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::raft) struct SessionTimes(pub(in crate::raft) Vec<Option<Duration>>);
 
+/// The address at which the answering node connects to each member, by node id.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::raft) struct Addresses(pub(in crate::raft) Vec<(u64, String)>);
+
 /// The answer of the [`crate::raft::MemberService`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::raft) struct MemberAnswer(pub(in crate::raft) Bytes);
@@ -147,6 +151,7 @@ answer!(24, LastVote, |vote, out| put_voted(out, vote.0), |from| voted(from).map
 answer!(25, ProcessId, |process, out| out.u64(process.0), |from| from.u64("process").map(ProcessId));
 answer!(26, SessionRenewed, |renewed, out| out.bool(renewed.0), |from| from.bool("session").map(SessionRenewed));
 answer!(27, SessionTimes, put_times, times);
+answer!(28, Addresses, put_addresses, addresses);
 
 fn rest(from: &mut Reader<'_>) -> Bytes {
     Bytes::copy_from_slice(from.rest())
@@ -171,6 +176,19 @@ fn put_times(times: &SessionTimes, out: &mut Writer) {
 fn times(from: &mut Reader<'_>) -> Result<SessionTimes, DecodeError> {
     let left = |from: &mut Reader<'_>| Ok(from.u64("time")?.checked_sub(1).map(Duration::from_millis));
     from.list("times", left).map(SessionTimes)
+}
+
+fn put_addresses(addresses: &Addresses, out: &mut Writer) {
+    out.usize(addresses.0.len());
+    for (id, address) in &addresses.0 {
+        out.u64(*id);
+        out.str(address);
+    }
+}
+
+fn addresses(from: &mut Reader<'_>) -> Result<Addresses, DecodeError> {
+    let one = |from: &mut Reader<'_>| Ok((from.u64("node id")?, from.str("address")?.to_owned()));
+    from.list("addresses", one).map(Addresses)
 }
 
 /// Appends the vote, if there is one, at the end of a message.

@@ -9,7 +9,8 @@ mod membership;
 mod proposal;
 
 pub(super) use answer::{
-    Answer, Answered, Fenced, LastVote, MemberAnswer, Refusal, Report, SessionRenewed, SessionTimes, Transferring,
+    Addresses, Answer, Answered, Fenced, LastVote, MemberAnswer, Refusal, Report, SessionRenewed, SessionTimes,
+    Transferring,
 };
 pub use comparison::{Compared, Comparison, DiskSpeed, Examined, FenceStatus};
 pub(super) use comparison::{NotCompared, Verdict};
@@ -67,6 +68,8 @@ pub(super) enum Request<'a> {
     SessionTimes { sessions: Vec<[u8; 16]> },
     /// Asks the leader for the index of the newest revocation of rights. Earlier releases answer [`Refusal::Unreadable`].
     RightsTaken,
+    /// Asks for the addresses at which the node connects to the other members. Earlier releases answer [`Refusal::Unreadable`].
+    Addresses,
     /// Carries a request for the [`super::MemberService`], which is not about consensus.
     Member { request: &'a [u8] },
 }
@@ -128,6 +131,7 @@ impl<'a> Request<'a> {
             }
             Request::SessionTimes { sessions } => put_sessions(&mut out, sessions),
             Request::RightsTaken => out.u8(27),
+            Request::Addresses => out.u8(28),
             Request::Member { request } => {
                 out.u8(3);
                 out.raw(request);
@@ -164,7 +168,8 @@ impl<'a> Request<'a> {
             25 => Ok(Request::RenewSession { session: from.array("session")? }),
             26 => Ok(Request::SessionTimes { sessions: from.list("sessions", |from| from.array("session"))? }),
             27 => Ok(Request::RightsTaken),
-            found => Err(DecodeError::Unknown { what: "request kind", found: found.into(), known: 27 }),
+            28 => Ok(Request::Addresses),
+            found => Err(DecodeError::Unknown { what: "request kind", found: found.into(), known: 28 }),
         }
     }
 }

@@ -1,0 +1,33 @@
+//! Two members that moved at the same time cannot greet each other. Each of them learns the address of the other from a member that both
+//! have greeted. That address is only a hint: the handshake proves which member answers there.
+
+use super::super::messages::{Addresses, Request};
+use super::super::replica::{CallFailed, Peer, Replica};
+use super::ANSWER;
+use futures_util::future::join_all;
+use std::collections::BTreeSet;
+
+/// Returns the addresses at which this node connects to the other members.
+pub(in crate::raft) fn addresses_in_use(replica: &Replica) -> Addresses {
+    let others = replica.others().into_iter();
+    Addresses(others.map(|other| (other.id, replica.pool.address_of(other.id, &other.info))).collect())
+}
+
+/// Returns the members that do not answer this node, once for each other address that a member uses for them.
+pub(super) async fn lost_members(replica: &Replica) -> Vec<(Peer, String)> {
+    let others = replica.others();
+    let asked = others.iter().map(|other| replica.ask::<Addresses>(other, &Request::Addresses, ANSWER));
+    let (mut lost, mut hints) = (Vec::new(), BTreeSet::new());
+    for (other, answer) in others.iter().zip(join_all(asked).await) {
+        match answer {
+            Ok(Addresses(addresses)) => hints.extend(addresses),
+            Err(CallFailed::Call(_)) => lost.push(other),
+            Err(CallFailed::Answer(_) | CallFailed::Refused(_)) => {}
+        }
+    }
+    let elsewhere = |(id, address): (u64, String)| {
+        let member = *lost.iter().find(|member| member.id == id)?;
+        (address != replica.pool.address_of(id, &member.info)).then(|| (member.clone(), address))
+    };
+    hints.into_iter().filter_map(elsewhere).collect()
+}
