@@ -8,7 +8,7 @@ use konsul_api::cluster::{ClusterStatus, Member, MemberState};
 use konsul_api::number::{majority, to_u64};
 use konsul_api::problems::{Explanation, Problem, ProblemKind, Severity};
 use serde::Deserialize;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// A message that waits longer was refused several times.
 const MESSAGE_MS_MAX: u64 = 5 * 60_000;
@@ -56,24 +56,6 @@ pub(super) fn members(status: &ClusterStatus, maintained: &BTreeSet<String>, now
     }
     found.extend(quorum(status, missed.first().copied()));
     found
-}
-
-/// Adds the stalled disks. Such a member soon falls silent, too, and then the disk is the better description of that problem.
-pub(super) fn name_disks(found: &mut Vec<Problem>, status: &ClusterStatus, stalled: &BTreeMap<String, String>) {
-    for (name, stall) in stalled {
-        let id = member_id(name);
-        let silent = found.iter().position(|problem| problem.id == id).map(|at| found.remove(at));
-        let leads = status.leader.as_ref().is_some_and(|leader| leader.name == *name);
-        let (severity, effect) = if leads { (Severity::Critical, ", so writes wait") } else { (Severity::Warning, "") };
-        found.push(Problem {
-            name: name.clone(),
-            hosts: vec![name.clone()],
-            output: stall.clone(),
-            explanation: Explanation { cause: stall.clone(), ..Explanation::default() },
-            since: silent.and_then(|silent| silent.since),
-            ..Problem::new(id, ProblemKind::Member, severity, format!("the disk of {name} is stalled{effect}"))
-        });
-    }
 }
 
 /// The id of the problem that a member does not work.
@@ -251,22 +233,6 @@ pub(super) mod tests {
         assert_eq!(texts(&most)[1], "the cluster has no leader: writes fail");
         // A cluster of one has no reserve by intention.
         assert_eq!(texts(&found(&["alive"], 0, true)), [""; 0]);
-    }
-
-    #[test]
-    fn a_stalled_disk_is_named_whether_or_not_its_member_answers() {
-        let found = |states: &[&str], left, name: &str| {
-            let status = status(states, left, true);
-            let mut found = members(&status, &BTreeSet::new(), NOW_MS);
-            name_disks(&mut found, &status, &BTreeMap::from([(name.to_owned(), "a write waits".to_owned())]));
-            found
-        };
-        let of_leader = found(&["alive"], 0, "n1");
-        assert_eq!(texts(&of_leader), ["the disk of n1 is stalled, so writes wait"]);
-        assert_eq!(of_leader[0].severity, Severity::Critical);
-        let of_silent = found(&["alive", "alive", "down"], 0, "n3");
-        assert_eq!(texts(&of_silent), ["the next failure stops the cluster", "the disk of n3 is stalled"]);
-        assert_eq!(of_silent[0].explanation.explained_by.as_ref(), Some(&of_silent[1].id));
     }
 
     #[test]

@@ -1,12 +1,14 @@
 //! Decides what fails now. Knows nothing about: HTTP.
 //!
-//! `catalog` finds services and hosts that do not work, `cluster` members, backups and certificates that need an operator, and `settings`
-//! hosts with a wrong configuration. `answer` says which one explains which, and puts them into words, so that the page, notifications and
+//! `catalog` finds services and hosts that do not work, `cluster` members, backups and certificates that need an operator, `disks` a lack
+//! of space or speed, and `settings` hosts with a wrong configuration.
+//! `answer` says which one explains which, and puts them into words, so that the page, notifications and
 //! `konsulctl` say the same. All are pure functions. Their limits are those of the alerts in `grafana/alerts`.
 
 mod answer;
 mod catalog;
 mod cluster;
+mod disks;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -14,6 +16,7 @@ mod tests;
 use crate::acl::{Guard, Sight, shown_mode};
 use crate::backup::{Done, Reported};
 use crate::cluster::datacenter::MemberDatacenter;
+use crate::raft::DiskReport;
 use answer::{Answer, Gaps, SERVICES};
 use cluster::Times;
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
@@ -31,8 +34,10 @@ pub(crate) const PROBLEMS_MAX: usize = 100;
 /// What the answer depends on besides the replicated state.
 pub(crate) struct Facts {
     pub(crate) status: ClusterStatus,
-    /// The members with a stalled disk, by name, with the write that waits.
-    pub(crate) stalled_disks: BTreeMap<String, String>,
+    /// The members with a full or stalled disk, by name.
+    pub(crate) disks: BTreeMap<String, DiskReport>,
+    /// The description of a state that has reached its size limit.
+    pub(crate) full_state: Option<String>,
     pub(crate) certificates: Certificates,
     pub(crate) datacenter: String,
     /// The names of the datacenter that the members use, the oldest member first.
@@ -79,7 +84,8 @@ fn everything(view: &View, facts: &Facts, reported: &Reported) -> Result<Vec<Pro
     let (notifications, _) = view.kv_get(NOTIFICATIONS.as_bytes())?;
     let mut found = catalog.problems;
     found.extend(cluster::members(status, &catalog.maintained, *now_ms));
-    cluster::name_disks(&mut found, status, &facts.stalled_disks);
+    disks::name(&mut found, status, &facts.disks);
+    found.extend(facts.full_state.as_deref().map(disks::full_state));
     found.extend(settings::ignored_files(view)?);
     found.extend(settings::other_datacenters(&facts.datacenters));
     found.extend(cluster::backups(reported, times));

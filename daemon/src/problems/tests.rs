@@ -83,7 +83,8 @@ fn answer_to(situation: &Situation<'_>) -> Problems {
     });
     let facts = Facts {
         status: status(members, may_fail, has_leader),
-        stalled_disks: BTreeMap::new(),
+        disks: BTreeMap::new(),
+        full_state: None,
         certificates: Certificates { own_ms: Some(NOW_MS + situation.certificate_left_ms), authority_ms: None },
         datacenter: "dc1".to_owned(),
         datacenters: Vec::new(),

@@ -44,6 +44,19 @@ fn wait_disk_full(node: &Node) {
     });
 }
 
+fn wait_headline(node: &Node, beginning: &str) {
+    wait_until(&format!("the headline begins with {beginning:?}"), || {
+        let reply = node.get("/v1/cluster/problems?stale").map_err(|error| error.to_string())?;
+        so(reply.text().contains(&format!(r#""headline":"{beginning}"#)), reply.to_string())
+    });
+}
+
+fn transfer_to(asked: &Node, target: &Node) -> String {
+    let to = format!(r#"{{"to":"{}"}}"#, target.name);
+    let reply = asked.client().request("PUT", "/v1/cluster/transfer-leadership", to.as_bytes()).unwrap();
+    format!("{} {}", reply.status, reply.text())
+}
+
 fn wait_written(cluster: &Cluster, key: &str) {
     for node in &cluster.nodes {
         wait_until(&format!("{} takes a write", node.name), || {
@@ -70,9 +83,9 @@ fn a_full_disk_turns_read_only_and_recovers() {
     wait_written(&cluster, "b");
     // The follower cannot become the leader, because that would stop all writes.
     let leader = &cluster.nodes[cluster.leader()];
-    let to = format!("{{\"to\":\"{}\"}}", follower.name);
-    let refused = leader.client().request("PUT", "/v1/cluster/transfer-leadership", to.as_bytes()).unwrap();
-    assert!(refused.status == 409 && refused.text().contains("is full, so it would refuse writes"), "{refused}");
+    let refused = transfer_to(leader, follower);
+    assert!(refused.starts_with("409") && refused.contains("is full, so it would refuse writes"), "{refused}");
+    wait_headline(leader, &format!("The disk of {} is full", follower.name));
     // The leader's disk becomes full as well. The third node has free space and takes over.
     fill(leader, 8 * MIB);
     leader.wait_log(&["leadership was transferred to a member with free space"]);
@@ -168,15 +181,41 @@ fn a_leader_with_a_frozen_disk_hands_over_and_its_disk_is_named() {
     wait_written(&cluster, "a");
     let (code, reasons) = leader.ready().unwrap();
     assert!(code == 503 && reasons.iter().any(|reason| reason.starts_with("disk stalled")), "{code} {reasons:?}");
-    wait_until("the headline names the disk", || {
-        let reply = other.get("/v1/cluster/problems").map_err(|error| error.to_string())?;
-        so(reply.text().contains(&format!("The disk of {} is stalled", leader.name)), reply.to_string())
-    });
+    wait_headline(other, &format!("The disk of {} is stalled", leader.name));
+    let refused = transfer_to(other, leader);
+    assert!(refused.starts_with("409") && refused.contains("is stalled, so writes would wait"), "{refused}");
+    drop(frozen);
+    // The disk that has just recovered is needed for the next majority.
+    cluster.wait_healthy();
+    let second = &cluster.nodes[cluster.leader()];
+    let frozen = mount::freeze(second.data_dir.parent().unwrap());
+    second.wait_log(&["leadership was transferred to a member with a faster disk"]);
+    cluster.assert_invariants(&[cluster.position(&second.name)]);
     drop(frozen);
     let written = storm.finish();
     cluster.wait_healthy();
     check_writes(&cluster.nodes.iter().collect::<Vec<_>>(), "w", &written);
     cluster.assert_digests_equal();
+}
+
+#[test]
+fn a_single_node_with_a_frozen_disk_is_not_healthy() {
+    if let Some(why) = mount::missing() {
+        return skip(&why);
+    }
+    let cluster = Cluster::with(Options { nodes: 1, disk: Disk::Each(mount::ext4), ..Options::default() });
+    let node = &cluster.nodes[0];
+    let storm = Writers::start(&cluster.addresses(), 1, "w");
+    storm.wait_progress(1);
+    let frozen = mount::freeze(node.data_dir.parent().unwrap());
+    wait_until("its status names the disk", || {
+        let status = node.status()?;
+        let problem = status.members[0].problem.clone().unwrap_or_default();
+        so(status.healthy == Some(false) && problem.starts_with("disk stalled"), format!("{status:?}"))
+    });
+    drop(frozen);
+    check_writes(&[node], "w", &storm.finish());
+    cluster.wait_healthy();
 }
 
 #[test]
@@ -435,6 +474,7 @@ fn a_full_state_refuses_writes_while_reads_and_deletes_work() {
     assert!(refusal.status == 503 && refusal.text().contains("read-only: the state is full"), "{refusal}");
     // The node stays ready, because other nodes would refuse these writes as well, and clients still need it for reads.
     assert_eq!(node.ready().unwrap().0, 200);
+    wait_headline(node, "The state is full, so writes fail");
     assert!(read_all(node, "big/").len() > 100);
     let deleted = node.client().request("DELETE", "/v1/kv/big/?recurse", b"").unwrap();
     assert!(deleted.is_true(), "{deleted}");

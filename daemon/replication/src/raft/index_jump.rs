@@ -104,9 +104,12 @@ impl Leap<'_> {
             }
             // The caller checks again which node leads.
             Ok(_)
-            | Err(TransferError::NoLeader | TransferError::AlreadyLeads { .. } | TransferError::TimedOut { .. }) => {
-                Ok(())
-            }
+            | Err(
+                TransferError::NoLeader
+                | TransferError::AlreadyLeads { .. }
+                | TransferError::Stalled { .. }
+                | TransferError::TimedOut { .. },
+            ) => Ok(()),
         }
     }
 

@@ -34,8 +34,8 @@ pub use consistency::Consistency;
 pub use index_jump::{LeapError, continue_beyond};
 pub use members::{AskError, MemberService, RequestingMember};
 pub use membership::{
-    AdmitError, AutopilotConfig, Change, ChangeError, DiskFault, MemberDisks, MemberSeen, Membership, Position,
-    RecordError, Seen, StoredAutopilotConfig, TransferError,
+    AdmitError, AutopilotConfig, Change, ChangeError, DiskFault, DiskReport, MemberDisks, MemberSeen, Membership,
+    Position, RecordError, Seen, StoredAutopilotConfig, TransferError,
 };
 pub use messages::{
     Committed, Compared, Comparison, DiskSpeed, Done, Examined, FenceStatus, MembershipDone, MembershipError,

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 
 /// How long a slow write is remembered. A disk that was slow a moment ago does not count as fast.
 const REMEMBERED: Duration = Duration::from_secs(30);
+/// How long a slow write counts for the present speed of a disk.
+const PRESENT: Duration = Duration::from_secs(2);
 
 /// Counters that the callers of a thread and the thread itself update. They are cheap: a few atomics, and a lock that is rarely shared.
 #[derive(Debug)]
@@ -28,17 +30,22 @@ pub struct Pulse {
 struct Writes {
     /// The beginning of the write in progress.
     began: Option<Instant>,
-    /// The duration of the slowest recent write, and its end.
-    slowest: Option<(Duration, Instant)>,
-    /// The same of the last write. Without it, a disk that is always slow would seem fast whenever its slowest write is forgotten.
-    last: Option<(Duration, Instant)>,
+    /// The slowest write within [`REMEMBERED`].
+    slowest: Option<Write>,
+    /// The slowest write within [`PRESENT`].
+    slowest_now: Option<Write>,
+    /// Without the last write, a disk that is always slow would seem fast whenever its slowest write is forgotten.
+    last: Option<Write>,
 }
+
+/// The duration of a write, and its end.
+type Write = (Duration, Instant);
 
 impl Writes {
     fn end(&mut self, now: Instant) {
-        let took = self.waited(now);
-        self.last = Some((took, now));
-        self.slowest = self.remembered(now);
+        self.last = Some((self.waited(now), now));
+        self.slowest = self.remembered(self.slowest, REMEMBERED, now);
+        self.slowest_now = self.remembered(self.slowest_now, PRESENT, now);
         self.began = None;
     }
 
@@ -47,16 +54,16 @@ impl Writes {
     }
 
     fn slowest(&self, now: Instant) -> Duration {
-        self.remembered(now).map_or(Duration::ZERO, |(took, _)| took).max(self.waited(now))
+        self.remembered(self.slowest, REMEMBERED, now).map_or(Duration::ZERO, |(took, _)| took).max(self.waited(now))
     }
 
-    /// Returns the slowest write that has ended recently.
-    fn remembered(&self, now: Instant) -> Option<(Duration, Instant)> {
-        [self.slowest, self.last]
-            .into_iter()
-            .flatten()
-            .filter(|(_, ended)| now.duration_since(*ended) < REMEMBERED)
-            .max()
+    fn slowest_now(&self, now: Instant) -> Duration {
+        self.remembered(self.slowest_now, PRESENT, now).map_or(Duration::ZERO, |(took, _)| took).max(self.waited(now))
+    }
+
+    /// Returns the slower one of `kept` and the last write, among those that have ended within `period`.
+    fn remembered(&self, kept: Option<Write>, period: Duration, now: Instant) -> Option<Write> {
+        [kept, self.last].into_iter().flatten().filter(|(_, ended)| now.duration_since(*ended) < period).max()
     }
 }
 
@@ -141,6 +148,11 @@ impl Pulse {
         lock(&self.writes).slowest(Instant::now())
     }
 
+    /// Returns the same for the last two seconds, so that a disk that has recovered counts as fast.
+    pub fn slowest_now(&self) -> Duration {
+        lock(&self.writes).slowest_now(Instant::now())
+    }
+
     /// Returns whether the thread runs or waits for a processor. Then a long write is not the fault of the disk.
     pub fn is_running(&self) -> bool {
         self.sample().thread.is_some_and(|thread| thread.state == 'R')
@@ -219,6 +231,7 @@ mod tests {
         writes.end(at(4));
         writes.began = Some(at(5));
         writes.end(at(6));
+        assert_eq!([7, 8].map(|s| writes.slowest_now(at(s)).as_secs()), [1, 0]);
         assert_eq!((writes.waited(at(33)).as_secs(), writes.slowest(at(33)).as_secs()), (0, 4));
         assert_eq!(writes.slowest(at(34)).as_secs(), 1, "the last write still counts");
         assert_eq!(writes.slowest(at(36)), Duration::ZERO);

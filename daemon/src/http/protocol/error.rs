@@ -322,7 +322,8 @@ impl ApiError {
                 TransferError::Learner { .. }
                 | TransferError::AlreadyLeads { .. }
                 | TransferError::Alone
-                | TransferError::Full { .. } => StatusCode::CONFLICT,
+                | TransferError::Full { .. }
+                | TransferError::Stalled { .. } => StatusCode::CONFLICT,
                 TransferError::TimedOut { .. } => StatusCode::GATEWAY_TIMEOUT,
             },
             ApiError::Membership(error) => match error {

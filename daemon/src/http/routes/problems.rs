@@ -47,12 +47,14 @@ async fn problems(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         let wait = with_jitter(request.options.wait);
         Box::pin(context.blocking.answer(question, &permit, seen, wait)).await?;
     }
-    let stalled_disks = Box::pin(context.cluster.consensus.member_disks().stalled());
+    let member_disks = context.cluster.consensus.member_disks();
     let datacenters = Box::pin(datacenter::of_members(&context.cluster.consensus, request.datacenter));
-    let (status, stalled_disks, datacenters) = tokio::join!(Box::pin(describe(context)), stalled_disks, datacenters);
+    let (status, disks, datacenters) =
+        tokio::join!(Box::pin(describe(context)), Box::pin(member_disks.reports()), datacenters);
     let facts = Facts {
         status,
-        stalled_disks,
+        disks,
+        full_state: member_disks.full_state(),
         certificates: Certificates::of(&context.cluster.certificates),
         datacenter: request.datacenter.to_owned(),
         datacenters,

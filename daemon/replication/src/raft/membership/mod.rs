@@ -23,7 +23,7 @@ pub use leader_changes::{Change, ChangeError, MemberSeen, Position, Seen};
 pub use learners::RecordError;
 pub(super) use transfer::begin_transfer;
 pub use transfer::{DiskFault, TransferError};
-pub use voter_disks::MemberDisks;
+pub use voter_disks::{DiskReport, MemberDisks};
 
 use super::proposer::Proposer;
 use super::replica::Replica;

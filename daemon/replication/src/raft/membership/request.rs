@@ -306,6 +306,7 @@ impl Membership {
                 | TransferError::Learner { .. }
                 | TransferError::Alone
                 | TransferError::Full { .. }
+                | TransferError::Stalled { .. }
                 | TransferError::TimedOut { .. }),
             ) => Err(Stop::Failed(MembershipError::Failed { why: format!("transfer leadership first: {error}") })),
         }

@@ -1,7 +1,7 @@
 //! Transfers leadership. From the moment a transfer begins, the lease proves nothing in this term.
 //!
-//! The disk of the leader determines whether the cluster accepts writes. So a voter whose disk is full is chosen last, and does not receive
-//! leadership on request while another voter has room.
+//! The disk of the leader determines whether the cluster accepts writes. So a voter whose disk is full or stalled is chosen last, and does
+//! not receive leadership on request while another voter has a better disk.
 
 use super::super::messages::{Answered, Refusal, Request, Transferring};
 use super::super::replica::{CallFailed, Peer, Replica};
@@ -26,6 +26,8 @@ pub enum TransferError {
     Alone,
     #[error("the disk of {to:?} is full, so it would refuse writes; {others} has free space")]
     Full { to: String, others: String },
+    #[error("the disk of {to:?} is stalled, so writes would wait; that of {others} works")]
+    Stalled { to: String, others: String },
     #[error(
         "leadership was not transferred within {waited_ms} ms; {to:?} may be slow or unreachable, and `konsulctl \
          cluster leader` shows which node leads now"
@@ -56,7 +58,7 @@ impl Membership {
     pub async fn transfer_leadership(&self, to: Option<&str>) -> Result<(Peer, Peer, Duration), TransferError> {
         let from = self.replica.leader().ok_or(TransferError::NoLeader)?;
         let target = match to {
-            Some(to) => Successor::Required(with_room(&self.replica, voter(&self.replica, to, &from)?).await?),
+            Some(to) => Successor::Required(with_working_disk(&self.replica, voter(&self.replica, to, &from)?).await?),
             None => {
                 let best = heirs(&self.replica, &from).await.into_iter().next();
                 Successor::Preferred(best.ok_or(TransferError::Alone)?.peer)
@@ -165,14 +167,16 @@ fn voter(replica: &Replica, to: &str, from: &Peer) -> Result<Peer, TransferError
     }
 }
 
-/// Returns the same voter, unless its disk is full and that of another voter is not.
-async fn with_room(replica: &Replica, target: Peer) -> Result<Peer, TransferError> {
+/// Returns the same voter, unless its disk is full or stalled and that of another voter is not.
+async fn with_working_disk(replica: &Replica, target: Peer) -> Result<Peer, TransferError> {
     // The others are asked only if necessary, because one that is away delays the transfer.
-    if voters(replica, |id| id == target.id).await.iter().all(|voter| voter.room != Room::Full) {
-        return Ok(target);
-    }
+    let refusal = match voters(replica, |id| id == target.id).await.first().map(|voter| voter.room) {
+        Some(Room::Full) => |to, others| TransferError::Full { to, others },
+        Some(Room::Stalled) => |to, others| TransferError::Stalled { to, others },
+        Some(Room::Enough | Room::Unknown | Room::Silent) | None => return Ok(target),
+    };
     match heirs(replica, &target).await.into_iter().find(|voter| voter.room == Room::Enough) {
-        Some(other) => Err(TransferError::Full { to: target.info.name, others: other.peer.info.name }),
+        Some(other) => Err(refusal(target.info.name, other.peer.info.name)),
         None => Ok(target),
     }
 }

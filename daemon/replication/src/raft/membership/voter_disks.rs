@@ -1,7 +1,7 @@
 //! Asks the members about their disks, and decides which of them may lead, and whether the cluster as a whole lacks space.
 
 use super::super::messages::{DiskSpeed, Examined, Request};
-use super::super::replica::{CallFailed, MemberStatus, Peer, Replica};
+use super::super::replica::{CallFailed, MemberStatus, Peer, Replica, STALLED};
 use crate::raft_types::FLUSH_MAX;
 use futures_util::future::join_all;
 use konsul_api::number::majority;
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// A disk is faster than a stalled one if this many of its slowest recent writes fit into the stall. So leadership stays where it is while
-/// all disks are slow, and does not return to a disk that was stalled a moment ago.
+/// all disks are slow. It returns to a disk that was slow a moment ago only if that of the leader is stalled, and not merely overdue.
 const FASTER: u32 = 4;
 /// Time limit for a member's answer to a question of a client. A member that is gone must not delay the response for longer.
 const ANSWER: Duration = Duration::from_millis(300);
@@ -42,14 +42,32 @@ pub(super) struct MemberDisk {
 }
 
 impl MemberDisk {
+    fn report(self) -> Option<DiskReport> {
+        match self.room {
+            Room::Full => Some(DiskReport::Full),
+            Room::Stalled => self.speed?.stall.map(DiskReport::Stalled),
+            Room::Enough | Room::Unknown | Room::Silent => None,
+        }
+    }
+
     /// Whether this disk is clearly faster than that of the leader, which has been stalled for this time.
     fn is_faster(&self, stalled: Duration) -> bool {
         match &self.speed {
+            Some(speed) if stalled >= STALLED => speed.slowest_now.saturating_mul(FASTER) <= stalled,
             Some(speed) => speed.slowest.saturating_mul(FASTER) <= stalled,
             // An earlier release does not report its speed. It has flushed entries that the leader could not flush for a long time.
             None => self.room != Room::Silent && self.lag == Some(0) && stalled >= FLUSH_MAX,
         }
     }
+}
+
+/// What is wrong with the disk of a member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DiskReport {
+    /// As the leader, the member would refuse new data.
+    Full,
+    /// The description of the write that waits.
+    Stalled(String),
 }
 
 /// The disks of all members. Cheap to clone.
@@ -65,22 +83,29 @@ impl MemberDisks {
         MemberDisks { replica, is_room_elsewhere: Arc::default() }
     }
 
-    /// Returns the members that report a stalled disk, by name, with the write that waits. This works on every node.
-    pub async fn stalled(&self) -> BTreeMap<String, String> {
+    /// Returns the members that report a full or stalled disk, by name. This works on every node.
+    pub async fn reports(&self) -> BTreeMap<String, DiskReport> {
         let members = self.replica.status().members;
         let disks = join_all(members.into_iter().map(|member| disk_of(&self.replica, member, ANSWER))).await;
-        // A write also waits while a disk is full, which is another problem.
-        let stalled = disks.into_iter().filter(|disk| disk.room == Room::Stalled);
-        stalled.filter_map(|disk| Some((disk.peer.info.name, disk.speed?.stall?))).collect()
+        disks.into_iter().filter_map(|disk| Some((disk.peer.info.name.clone(), disk.report()?))).collect()
+    }
+
+    /// Returns the report of one member, if its disk is full or stalled.
+    pub async fn report_of(&self, member: MemberStatus) -> Option<DiskReport> {
+        disk_of(&self.replica, member, ANSWER).await.report()
+    }
+
+    /// Returns the description of a state that has reached its size limit. That is the same on every node.
+    pub fn full_state(&self) -> Option<String> {
+        self.replica.space.read_only().filter(|_| !self.replica.space.is_short())
     }
 
     /// Returns whether no change of the leader would make the cluster accept new data again.
     pub async fn lacks_space(&self) -> bool {
         if self.replica.space.is_short() {
-            return are_full(&voters(&self.replica, |_| true).await, voter_count(&self.replica));
+            return are_full(&voters(&self.replica, |_| true).await);
         }
-        // A full state is the same on every node.
-        self.replica.space.read_only().is_some()
+        self.full_state().is_some()
     }
 
     /// Whether the cluster has room for old values, which the history of keys would keep, as far as this node knows.
@@ -151,10 +176,9 @@ pub(super) fn faster_heir(heirs: &[MemberDisk], voter_count: usize, stalled: Dur
     faster.find(|heir| is_majority && heir.room < Room::Full)
 }
 
-/// Whether no voter that answers has room, and a majority has none. A voter that is away for a moment must not cost the history.
-fn are_full(voters: &[MemberDisk], voter_count: usize) -> bool {
-    let full = voters.iter().filter(|voter| voter.room == Room::Full).count();
-    full >= majority(voter_count) && voters.iter().all(|voter| voter.room >= Room::Full)
+/// Whether every voter reports that it has no room. One that does not answer may have room, and an emptied history does not come back.
+fn are_full(voters: &[MemberDisk]) -> bool {
+    !voters.is_empty() && voters.iter().all(|voter| voter.room == Room::Full)
 }
 
 #[cfg(test)]
@@ -169,7 +193,11 @@ mod tests {
             peer: Peer { id, info: NodeInfo::default() },
             lag: Some(0),
             room: *room,
-            speed: slowest_ms.map(|ms| DiskSpeed { slowest: Duration::from_millis(ms), stall: None }),
+            speed: slowest_ms.map(Duration::from_millis).map(|slowest| DiskSpeed {
+                slowest,
+                slowest_now: slowest,
+                stall: None,
+            }),
         };
         (2..).zip(reports).map(disk).collect()
     }
@@ -196,18 +224,26 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_lacks_space_only_if_a_majority_is_full_and_no_voter_can_take_over() {
+    fn a_disk_that_has_recovered_takes_over_from_a_stalled_leader_but_not_from_an_overdue_one() {
+        let mut heirs = disks(&[(Enough, Some(5)); 2]);
+        heirs[0].speed.as_mut().unwrap().slowest = Duration::from_secs(20);
+        let has_heir = |stalled_s| faster_heir(&heirs, 3, Duration::from_secs(stalled_s)).is_some();
+        assert_eq!([1, 3].map(has_heir), [false, true]);
+    }
+
+    #[test]
+    fn the_cluster_lacks_space_only_if_every_voter_says_so() {
         for (rooms, expected) in [
             (vec![Full], true),
             (vec![Full, Full, Full], true),
-            (vec![Full, Full, Silent], true),
+            (vec![Full, Full, Silent], false),
             (vec![Full, Enough, Enough], false),
             (vec![Full, Full, Enough], false),
             (vec![Full, Full, Unknown], false),
             (vec![Full, Silent, Silent], false),
         ] {
             let voters = disks(&rooms.iter().map(|room| (*room, None)).collect::<Vec<_>>());
-            assert_eq!(are_full(&voters, voters.len()), expected, "{rooms:?}");
+            assert_eq!(are_full(&voters), expected, "{rooms:?}");
         }
     }
 }

@@ -26,6 +26,8 @@ pub struct Examined {
 pub struct DiskSpeed {
     /// The duration of the slowest recent write, including the one in progress.
     pub slowest: Duration,
+    /// The same for the last two seconds.
+    pub slowest_now: Duration,
     /// The description of the write that waits, if the disk is stalled.
     pub stall: Option<String>,
 }
@@ -150,6 +152,7 @@ impl Examined {
 impl DiskSpeed {
     fn put(&self, out: &mut Writer) {
         out.u64(millis(self.slowest));
+        out.u64(millis(self.slowest_now));
         out.bool(self.stall.is_some());
         self.stall.iter().for_each(|stall| out.str(stall));
     }
@@ -157,6 +160,7 @@ impl DiskSpeed {
     fn read(from: &mut Reader<'_>) -> Result<DiskSpeed, DecodeError> {
         Ok(DiskSpeed {
             slowest: Duration::from_millis(from.u64("slowest write")?),
+            slowest_now: Duration::from_millis(from.u64("slowest write now")?),
             stall: optional(from, "stall", |from| from.str("stall").map(str::to_owned))?,
         })
     }

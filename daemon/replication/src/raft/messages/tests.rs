@@ -8,6 +8,10 @@ use konsul_state::{Digest, Index, Outcome};
 use std::fmt::Debug;
 use std::time::Duration;
 
+fn stalled_disk() -> DiskSpeed {
+    DiskSpeed { slowest: Duration::from_millis(300), slowest_now: Duration::from_millis(7), stall: Some("w".into()) }
+}
+
 #[test]
 fn requests_about_the_membership_keep_their_bytes() {
     let info = NodeInfo { name: "a".into(), rpc: "h:1".into(), http: "u".into() };
@@ -21,6 +25,7 @@ fn requests_about_the_membership_keep_their_bytes() {
         (Request::Greet { info, process: Some(ProcessId(300)) }, "0111016103683a310175ac02"),
         (Request::Process, "0117"),
         (Request::Report, "0112"),
+        (Request::Addresses, "011c"),
     ];
     for (request, bytes) in table {
         let encoded = request.encode();
@@ -101,9 +106,13 @@ fn messages_about_states_keep_their_bytes() {
     keeps_its_bytes(of(None, FenceStatus::Sound, None), "01140131010200 00");
     keeps_its_bytes(of(Some(at(7)), FenceStatus::Asks, None), &format!("01140131010201ac02{digest}02"));
     keeps_its_bytes(of(None, FenceStatus::Sound, Some(true)), "01140131010200 00 01");
-    let speed = Some(DiskSpeed { slowest: Duration::from_millis(300), stall: Some("w".into()) });
-    keeps_its_bytes(Examined { speed, ..of(None, FenceStatus::Sound, Some(true)) }, "01140131010200 00 01 ac02 010177");
+    let speed = Some(stalled_disk());
+    keeps_its_bytes(
+        Examined { speed, ..of(None, FenceStatus::Sound, Some(true)) },
+        "01140131010200 00 01 ac02 07 010177",
+    );
     keeps_its_bytes(Fenced(true), "011501");
+    keeps_its_bytes(Addresses(vec![(3, "h:1".to_owned())]), "011c01 03 03683a31");
     keeps_its_bytes(comparison, &format!("0116ac0205 01{digest} 02 0301630101{other}01 030164010001 7700"));
     keeps_its_bytes(NotCompared("w".into()), "01170177");
 }
@@ -202,7 +211,7 @@ fn mangled_messages_of_members_are_refused_without_a_panic() {
         taken: Some(at),
         standing: FenceStatus::Asks,
         has_room: Some(false),
-        speed: Some(DiskSpeed { slowest: Duration::from_millis(300), stall: Some("w".into()) }),
+        speed: Some(stalled_disk()),
     };
     let outcome = Outcome::Group(vec![Outcome::Written(true), Outcome::Refused("no".into())]);
     survives(Committed { index: Index::new(300), outcome });

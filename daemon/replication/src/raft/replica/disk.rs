@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// A disk is stalled when a write has waited for this long. Shared storage takes up to two seconds for a flush while it is busy.
-const STALLED: Duration = Duration::from_millis(2_500);
+pub(in crate::raft) const STALLED: Duration = Duration::from_millis(2_500);
 /// A write is overdue when it has waited for this many leases. After that time, the other voters would have replaced a silent leader.
 const LEASES_OVERDUE: u32 = 2;
 
@@ -61,6 +61,7 @@ impl Disk {
     /// Returns the report for other members.
     pub(in crate::raft) fn speed(&self) -> DiskSpeed {
         let stall = self.stall().map(|stall| stall.to_string());
-        DiskSpeed { slowest: self.log.slowest().max(self.state.slowest()), stall }
+        let slowest_now = self.log.slowest_now().max(self.state.slowest_now());
+        DiskSpeed { slowest: self.log.slowest().max(self.state.slowest()), slowest_now, stall }
     }
 }

@@ -9,6 +9,7 @@ mod status;
 mod tasks;
 
 use disk::Disk;
+pub(super) use disk::STALLED;
 pub(super) use leadership::{Leadership, PAUSE, Vote};
 pub(super) use participation::Participation;
 pub(super) use status::role_of;

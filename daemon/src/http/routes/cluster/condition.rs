@@ -1,7 +1,7 @@
 //! The health of each member. Every node can ask the leader for it. Without a leader, each node reports which members answer it.
 
 use crate::leader::{Report, ServerReport};
-use crate::raft::{Consensus, MemberStatus, Status};
+use crate::raft::{Consensus, DiskReport, MemberStatus, Status};
 use crate::telemetry::chain;
 use konsul_api::cluster::MemberState;
 use std::collections::BTreeMap;
@@ -35,8 +35,21 @@ pub(super) struct Conditions {
 }
 
 impl Conditions {
-    /// Asks the leader, which has the most information, or else all other members.
+    /// Asks for the health of all members. A follower with a stalled disk falls silent, but the leader has to be asked for its disk.
     pub(super) async fn ask(consensus: &Consensus, status: &Status) -> Conditions {
+        let leader = status.members.iter().find(|member| member.is_leader);
+        let disk = async { consensus.member_disks().report_of(leader?.clone()).await };
+        let (mut conditions, disk) = tokio::join!(Box::pin(Conditions::of_contacts(consensus, status)), Box::pin(disk));
+        if let Some(DiskReport::Stalled(stall)) = disk
+            && let Some(leader) = leader.and_then(|leader| conditions.members.get_mut(&leader.peer.id))
+        {
+            (leader.state, leader.problem) = (MemberState::Unhealthy, Some(stall));
+        }
+        conditions
+    }
+
+    /// Asks the leader, which has the most information, or else all other members.
+    async fn of_contacts(consensus: &Consensus, status: &Status) -> Conditions {
         // How long a member has been silent that has never answered a new leader is only in its report.
         let has_heard_all = status.members.iter().all(|member| member.is_leader || member.last_contact.is_some());
         if status.contact.is_leader && has_heard_all {
