@@ -8,7 +8,7 @@ use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::CString;
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 /// Everything that the files of a directory define. A file with a mistake defines nothing, but does not affect other files.
@@ -87,6 +87,10 @@ impl Definitions {
 
     fn add_file(&mut self, path: &Path) {
         let Some(extension) = path.extension().and_then(|extension| extension.to_str()) else { return };
+        // Opening it would wait for a writer.
+        if path.metadata().is_ok_and(|file| file.file_type().is_fifo()) {
+            return self.mistake(path, 1, format!("{UNREADABLE_FILE}: it is a named pipe"));
+        }
         let text = match text_file::read(path) {
             Ok(text) => text,
             Err(error) => return self.mistake(path, 1, format!("{UNREADABLE_FILE}: {error}")),

@@ -12,8 +12,9 @@ use super::probe::limited;
 use super::rows::{Jobs, Known, definition_errors, service};
 use super::{ChecksError, LOOK};
 use futures_util::future::join_all;
+use konsul_api::catalog::DEFINITIONS_CHECK;
 use konsul_state::{CatalogWrite, Check, Deregistration, HostRows, Node, Origin, Registration, Row, Service};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use tokio::time::Instant;
 
 /// Number of concurrent writes. Concurrent writes share entries in the log of the cluster.
@@ -34,12 +35,18 @@ pub(super) struct Registrar {
     services: HashMap<String, Option<u64>>,
     /// For each check, the create index of its service at the comparison; 0: the check belongs to the host.
     checks: HashMap<String, u64>,
-    /// Definitions that the catalog refused, and when each is tried again.
-    refused: HashMap<String, Instant>,
+    /// Definitions that the catalog refused, by type and id.
+    refused: BTreeMap<String, Refusal>,
     /// Checks whose service is not registered yet.
     early: HashSet<String>,
     /// Whether the rows of deleted definitions were removed.
     has_removed: bool,
+}
+
+struct Refusal {
+    why: String,
+    /// The time of the next attempt.
+    again: Instant,
 }
 
 /// The services and checks of the host in the catalog, by id.
@@ -69,7 +76,7 @@ impl Registrar {
             host: 0,
             services: HashMap::new(),
             checks: HashMap::new(),
-            refused: HashMap::new(),
+            refused: BTreeMap::new(),
             early: HashSet::new(),
             has_removed: false,
         }
@@ -103,13 +110,19 @@ impl Registrar {
         Ok(writes + self.write_mistakes(&definitions.mistakes, &found).await?)
     }
 
-    /// Reports the mistakes in the catalog, where operators see them without the log of this host.
+    /// Describes the refused definitions.
+    fn refusals(&self) -> impl Iterator<Item = String> {
+        let of_files = self.refused.iter().filter(|(what, _)| what.strip_prefix("check ") != Some(DEFINITIONS_CHECK));
+        of_files.map(|(what, refusal)| format!("the cluster refuses the {what}: {}", refusal.why))
+    }
+
+    /// Reports the mistakes and the refusals in the catalog, where operators see them without the log of this host.
     async fn write_mistakes(&mut self, mistakes: &[Mistake], found: &Found<'_>) -> Result<usize, ChecksError> {
-        let lines: Vec<String> = mistakes.iter().map(Mistake::without_content).collect();
+        let lines: Vec<String> = mistakes.iter().map(Mistake::without_content).chain(self.refusals()).collect();
         let output = limited(&lines.join("\n"), MISTAKES_BYTES_MAX);
         let check = definition_errors(&output);
         let what = format!("check {}", check.id);
-        if mistakes.is_empty() || found.checks.has(&check) || !self.may_be_tried(&what) {
+        if lines.is_empty() || found.checks.has(&check) || !self.may_be_tried(&what) {
             return Ok(0);
         }
         let outcome = self.register(None, vec![check]).await?;
@@ -117,7 +130,7 @@ impl Registrar {
     }
 
     fn may_be_tried(&self, what: &str) -> bool {
-        self.refused.get(what).is_none_or(|again| Instant::now() >= *again)
+        self.refused.get(what).is_none_or(|refusal| Instant::now() >= refusal.again)
     }
 
     async fn write_services(&mut self, definitions: &Definitions, found: &Found<'_>) -> Result<usize, ChecksError> {
@@ -192,13 +205,14 @@ impl Registrar {
     /// the log of the cluster.
     fn is_settled(&mut self, what: String, outcome: &Outcome) -> bool {
         let Outcome::Refused(why) = outcome else {
-            self.refused.remove(&what);
+            // The report of the last refusal is removed like a deleted definition.
+            self.has_removed &= self.refused.remove(&what).is_none();
             return true;
         };
         if !self.refused.contains_key(&what) {
             tracing::warn!(what, why, "the catalog refused a definition from a file; the node tries again");
         }
-        self.refused.insert(what, Instant::now() + LOOK);
+        self.refused.insert(what, Refusal { why: why.clone(), again: Instant::now() + LOOK });
         false
     }
 
@@ -244,6 +258,7 @@ impl Registrar {
         let is_defined = |id: &String, check: &Check<'_>| {
             let of_service = definitions.services.get(&lower(check.service_id));
             definitions.checks.contains_key(id)
+                || (id == DEFINITIONS_CHECK && self.refusals().next().is_some())
                 || of_service.is_some_and(|service| service.checks.iter().any(|check| lower(&check.id) == *id))
         };
         let services = found.services.iter().filter(|(_, row)| row.value.origin == Origin::File);

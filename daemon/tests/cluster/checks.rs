@@ -3,6 +3,7 @@
 use crate::support::wait::so;
 use crate::support::{Cluster, Node, Options, ask, konsulctl, wait_until};
 use serde_json::{Value, json};
+use std::path::Path;
 
 /// Starts one node that may run programs and reads its definitions from the directory of the cluster.
 fn host() -> Cluster {
@@ -91,4 +92,21 @@ fn a_file_that_the_node_ignores_is_a_problem_until_it_is_corrected() {
     std::fs::write(&file, r#"{"service": {"name": "shop", "port": 80}}"#).unwrap();
     node.hang_up();
     wait_until("the problem has ended", || so(listed().is_none(), "it is listed"));
+
+    let too_long = format!(r#"{{"service": {{"name": "shop", "id": "{}"}}}}"#, "i".repeat(300));
+    let pipe = |file: &Path| rustix::fs::mkfifoat(rustix::fs::CWD, file, rustix::fs::Mode::RWXU).unwrap();
+    let refused = |file: &Path| std::fs::write(file, &too_long).unwrap();
+    for (create, cause) in [(&refused as &dyn Fn(&Path), "the cluster refuses the service iii"), (&pipe, "named pipe")]
+    {
+        let other = file.with_file_name("other.json");
+        create(&other);
+        node.hang_up();
+        wait_until(cause, || {
+            let problem = listed().unwrap_or_default();
+            so(problem["cause"].to_string().contains(cause), problem.to_string())
+        });
+        std::fs::remove_file(other).unwrap();
+        node.hang_up();
+        wait_until("the problem has ended", || so(listed().is_none(), "it is listed"));
+    }
 }

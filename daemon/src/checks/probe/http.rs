@@ -144,9 +144,8 @@ impl ProbeRequest {
         let method = Method::try_from(probe.method.to_ascii_uppercase().as_str());
         let method = method.map_err(|_| made(format!("method {:?}", probe.method)))?;
         let url = Url::parse(&probe.url).map_err(|why| HttpError::Url { why })?;
-        if let Some(credentials) = &url.credentials {
-            let basic = HeaderValue::try_from(format!("Basic {}", BASE64_STANDARD.encode(credentials)));
-            headers.entry(AUTHORIZATION).or_insert(basic.map_err(|error| made(error.to_string()))?);
+        if let Some(basic) = basic_authorization(&url)? {
+            headers.entry(AUTHORIZATION).or_insert(basic);
         }
         // Only the first `Host` header is sent.
         match headers.remove(HOST).filter(|host| !host.is_empty()) {
@@ -171,6 +170,9 @@ impl ProbeRequest {
             for secret in [AUTHORIZATION, COOKIE] {
                 next.headers.remove(secret);
             }
+        }
+        if let Some(basic) = basic_authorization(&next.url)? {
+            next.headers.insert(AUTHORIZATION, basic);
         }
         if next.url.host() != self.url.host() {
             next.headers.insert(HOST, own_host(&next.url)?);
@@ -210,6 +212,12 @@ async fn read(reply: Response<Incoming>, limits: Limits) -> Answer {
         frame.data_ref().into_iter().for_each(|data| output.push(data));
     }
     Answer { status, location, output }
+}
+
+/// Returns the `Authorization` header for the credentials in a URL, if it has any.
+fn basic_authorization(url: &Url) -> Result<Option<HeaderValue>, HttpError> {
+    let basic = url.credentials.as_ref().map(|credentials| format!("Basic {}", BASE64_STANDARD.encode(credentials)));
+    basic.map(HeaderValue::try_from).transpose().map_err(|error| HttpError::Make { what: error.to_string() })
 }
 
 /// Returns the `Host` header for a URL.

@@ -327,14 +327,14 @@ async fn a_script_is_judged_by_its_exit_code_and_killed_when_it_takes_too_long()
 }
 
 #[tokio::test]
-async fn a_redirect_to_another_port_names_that_port_as_its_host() {
+async fn a_redirect_to_another_port_names_that_port_as_its_host_and_uses_the_credentials_of_its_url() {
     let target = serve(|mut stream| async move {
         let mut request = [0; 4096];
         let length = stream.read(&mut request).await.unwrap();
         stream.write_all(&[b"HTTP/1.1 200 OK\r\n\r\n", &request[..length]].concat()).await.unwrap();
     })
     .await;
-    let moved = format!("HTTP/1.1 302 Found\r\nLocation: http://{target}/\r\nContent-Length: 0\r\n\r\n");
+    let moved = format!("HTTP/1.1 302 Found\r\nLocation: http://u:p@{target}/\r\nContent-Length: 0\r\n\r\n");
     let first = serve(move |mut stream| {
         let moved = moved.clone();
         async move {
@@ -345,6 +345,7 @@ async fn a_redirect_to_another_port_names_that_port_as_its_host() {
     .await;
     let (_, output) = found(job(Probe::Http(Box::new(http(format!("http://{first}/")))))).await;
     assert!(output.contains(&format!("host: {target}\r\n")), "{output}");
+    assert!(output.contains("authorization: Basic dTpw\r\n"), "{output}");
 }
 
 /// Starts a TLS server that presents this certificate and signs with this key, which need not belong together.

@@ -7,6 +7,7 @@ use hyper::header::{ACCEPT_ENCODING, AUTHORIZATION, HOST, HeaderMap, HeaderName}
 use hyper::{Request, Uri};
 use konsul_api::number::to_u64;
 use sha2::{Digest as _, Sha256};
+use std::borrow::Cow;
 use std::num::NonZeroU64;
 
 /// The headers on which the answer to a read depends. The host name counts, because that of a tenant only serves the tenant's routes.
@@ -64,7 +65,10 @@ impl ForwardedRead {
             hasher.update(part);
         };
         add(self.target.path().as_bytes());
-        add(self.target.query().unwrap_or_default().as_bytes());
+        // Only the order of parameters with the same name can matter.
+        let mut pairs: Vec<&str> = self.target.query().unwrap_or_default().split(['&', ';']).collect();
+        pairs.sort_by_cached_key(|pair| name_of(pair));
+        add(pairs.join("&").as_bytes());
         for name in HEADERS {
             for value in self.headers.get_all(&name) {
                 add(name.as_str().as_bytes());
@@ -84,8 +88,12 @@ impl ForwardedRead {
 
 /// Returns whether this parameter makes a read wait for a change.
 fn waits(pair: &str) -> bool {
-    let name = pair.split('=').next().unwrap_or_default();
-    path::unescape(name.as_bytes(), true).is_some_and(|name| matches!(&*name, b"index" | b"wait"))
+    name_of(pair).is_some_and(|name| matches!(&*name, b"index" | b"wait"))
+}
+
+/// Returns the decoded name of a parameter.
+fn name_of(pair: &str) -> Option<Cow<'_, [u8]>> {
+    path::unescape(pair.split('=').next().unwrap_or_default().as_bytes(), true)
 }
 
 #[cfg(test)]
@@ -116,6 +124,9 @@ mod tests {
         for (uri, lines) in others {
             assert_ne!(first.digest(), read(uri, lines).digest(), "{uri} {lines:?}");
         }
+        let digest = |uri| read(uri, &[]).digest();
+        assert_eq!(digest("/v1/health/service/a?stale&passing"), digest("/v1/health/service/a?passing&stale"));
+        assert_ne!(digest("/v1/kv/a?dc=a&%64c=b"), digest("/v1/kv/a?%64c=b&dc=a"));
         assert_eq!(first.request().headers().len(), 1, "only what is compared is sent");
     }
 

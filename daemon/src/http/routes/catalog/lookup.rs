@@ -27,6 +27,8 @@ pub(crate) struct Limit {
 
 /// The bounds for reads on the threads that serve requests. JSON takes four times the memory of the rows it is made from.
 const AT_ONCE: Limit = Limit { rows: 1_000, bytes: 4 * PIECE_BYTES, matching: Duration::from_millis(5) };
+/// The same for a client that waits. One change can wake thousands of different queries, whose reads then run one after the other.
+const AFTER_A_CHANGE: Limit = Limit { rows: 32, ..AT_ONCE };
 const EVERYTHING: Limit = Limit { rows: usize::MAX, bytes: usize::MAX, matching: MATCHING_MAX };
 
 /// The reason why a response is incomplete.
@@ -85,7 +87,7 @@ impl<L: Lookup> Query for LookupQuery<L> {
         if index.get() <= seen {
             return ReadResult::of(index, seen, || Ok(Answer::Absent)).map(Some);
         }
-        match self.answer(view, guard, AT_ONCE, limits)? {
+        match self.answer(view, guard, if seen == 0 { AT_ONCE } else { AFTER_A_CHANGE }, limits)? {
             Some(answer) => ReadResult::of(index, seen, || Ok(answer)).map(Some),
             None => Ok(None),
         }
@@ -205,5 +207,45 @@ impl ResponseWriter {
 
     fn check(&self) -> Result<(), Stop> {
         if self.out.len() + self.refused_bytes > self.limit.bytes { Err(Stop::TooMuch) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::HttpLimits;
+    use crate::storage::Scratch;
+
+    /// A lookup that reads this many rows.
+    #[derive(Debug, PartialEq, Eq, Hash)]
+    struct Rows(u64);
+
+    impl Lookup for Rows {
+        fn topics(&self) -> Vec<Topic> {
+            Vec::new()
+        }
+
+        fn index(&self, _: &View) -> Result<Index, StateError> {
+            Ok(Index::new(9))
+        }
+
+        fn write(&self, _: &View, _: &Guard, page: &mut ResponseWriter) -> Result<(), Stop> {
+            page.expect(self.0)
+        }
+    }
+
+    #[test]
+    fn a_query_that_a_change_wakes_reads_only_few_rows_on_a_thread_that_serves_requests() {
+        let dir = tempfile::tempdir().unwrap();
+        let scratch = Scratch::make(dir.path()).unwrap();
+        let (view, limits) = (scratch.store().view().unwrap(), LiveLimits::new(HttpLimits::none()));
+        for (rows, seen, is_read_at_once) in [(800, 0, true), (800, 8, false), (3, 8, true), (800, 9, true)] {
+            let query = LookupQuery { lookup: Rows(rows), pretty: false };
+            assert_eq!(
+                query.look(&view, &Guard::OPEN, seen, &limits).unwrap().is_some(),
+                is_read_at_once,
+                "{rows} {seen}"
+            );
+        }
     }
 }
