@@ -35,7 +35,17 @@ impl Checksum {
     }
 
     pub(crate) fn subtract(&mut self, table: u8, key: &[u8], value: &[u8]) {
-        self.0 = self.0.wrapping_sub(crc(table, key, &[value]));
+        self.subtract_all(Checksum::of(table, key, value));
+    }
+
+    /// Returns the checksum of one record.
+    pub(crate) fn of(table: u8, key: &[u8], value: &[u8]) -> Checksum {
+        Checksum(crc(table, key, &[value]))
+    }
+
+    /// Subtracts the records that have this checksum.
+    pub(crate) fn subtract_all(&mut self, records: Checksum) {
+        self.0 = self.0.wrapping_sub(records.0);
     }
 }
 

@@ -1,7 +1,7 @@
 //! One open table, which maps bytes to bytes. The error of a failed operation names the table. Each write also changes the checksum.
 
 use crate::StateError;
-use crate::checksum::WriteTxn;
+use crate::checksum::{Checksum, WriteTxn};
 use crate::codec::DecodeError;
 use heed::types::Bytes;
 use heed::{Database, PutFlags, RoTxn};
@@ -62,15 +62,28 @@ impl Table {
 
     /// Writes `parts` one after the other directly into the page, without a buffer.
     pub(crate) fn put_parts(self, txn: &mut WriteTxn<'_>, key: &[u8], parts: &[&[u8]]) -> Result<(), StateError> {
-        let size = parts.iter().map(|p| p.len()).sum();
-        let fill = |space: &mut heed::ReservedSpace<'_>| -> io::Result<()> {
-            parts.iter().try_for_each(|part| space.write_all(part))
-        };
+        let (size, fill) = reserve(parts);
         // A new key takes one search of the tree, and an existing one takes two.
         if let Some(old) = self.db.get_or_put_reserved(&mut txn.raw, key, size, fill).map_err(self.failed("put"))? {
             txn.checksum.subtract(self.id.number, key, old);
             self.db.put_reserved(&mut txn.raw, key, size, fill).map_err(self.failed("put"))?;
         }
+        txn.checksum.add(self.id.number, key, parts);
+        Ok(())
+    }
+
+    /// Like [`Table::put_parts`], but with one search of the tree. `old` must be the checksum of the record that this transaction has under
+    /// the key, or that of no record.
+    pub(crate) fn replace(
+        self,
+        txn: &mut WriteTxn<'_>,
+        key: &[u8],
+        old: Checksum,
+        parts: &[&[u8]],
+    ) -> Result<(), StateError> {
+        let (size, fill) = reserve(parts);
+        self.db.put_reserved(&mut txn.raw, key, size, fill).map_err(self.failed("put"))?;
+        txn.checksum.subtract_all(old);
         txn.checksum.add(self.id.number, key, parts);
         Ok(())
     }
@@ -180,6 +193,12 @@ pub(crate) fn after_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
     let mut end = prefix[..=last].to_vec();
     end[last] += 1;
     Some(end)
+}
+
+/// Returns the size of a value that consists of `parts`, and the function that writes it into its page.
+fn reserve(parts: &[&[u8]]) -> (usize, impl Fn(&mut heed::ReservedSpace<'_>) -> io::Result<()> + Copy) {
+    let fill = move |space: &mut heed::ReservedSpace<'_>| parts.iter().try_for_each(|part| space.write_all(part));
+    (parts.iter().map(|part| part.len()).sum(), fill)
 }
 
 #[cfg(test)]

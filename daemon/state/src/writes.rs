@@ -1,7 +1,7 @@
 //! The state of a running batch: the write transaction, the table indexes, and the changes.
 
 use crate::changes::Watched;
-use crate::checksum::WriteTxn;
+use crate::checksum::{Checksum, WriteTxn};
 use crate::fields::encoded;
 use crate::history_state::HistoryState;
 use crate::indexes::TableIndexes;
@@ -69,6 +69,19 @@ impl<'s> Writes<'s> {
         self.keep(table, key)?;
         self.touch_host(table, key);
         self.tables.at(table).put_parts(&mut self.txn, key, parts)
+    }
+
+    /// Like [`Writes::put`], for a caller that has just read the record: see [`crate::table::Table::replace`].
+    pub(crate) fn replace(
+        &mut self,
+        table: TableId,
+        key: &[u8],
+        old: Checksum,
+        parts: &[&[u8]],
+    ) -> Result<(), StateError> {
+        self.keep(table, key)?;
+        self.touch_host(table, key);
+        self.tables.at(table).replace(&mut self.txn, key, old, parts)
     }
 
     /// Deletes a record. Returns whether it existed.

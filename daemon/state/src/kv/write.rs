@@ -3,6 +3,7 @@
 use super::history::{self, ChangeKind};
 use super::record::{Head, Parts, refusal};
 use super::tombstone;
+use crate::checksum::Checksum;
 use crate::fields::variants;
 use crate::proposal::{ChangedRows, Extent, LogCommand, written};
 use crate::schema::{KEYS_BY_SESSION, KV, TOMBSTONES};
@@ -169,7 +170,8 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, key: &[u8], head: &Head, val
 /// Writes an entry with one lookup and one put.
 fn set(w: &mut Writes<'_>, index: Index, set: Set<'_>, expected: Option<u64>) -> Result<Effect, StateError> {
     let Set { key, value, flags } = set;
-    let old = parts(w, key)?;
+    let record = w.tables.at(KV).get(&w.txn, key)?;
+    let old = record.map(Parts::decode).transpose().map_err(|e| KV.damaged(e))?;
     // The expected index 0 means that the key must be absent.
     if expected.is_some_and(|e| e != old.map_or(0, |old| old.head.modify_index)) {
         return Ok(Effect::Stale);
@@ -180,7 +182,8 @@ fn set(w: &mut Writes<'_>, index: Index, set: Set<'_>, expected: Option<u64>) ->
     let is_new = old.is_none();
     let head = head_after(old.map(|old| old.head), &set, index);
     let change = history::change(w, index, old.as_ref())?;
-    w.put(KV, key, &[head.encode(&change.stamp).bytes(), &change.stamp, value])?;
+    let replaced = record.map(|record| Checksum::of(KV.number, key, record)).unwrap_or_default();
+    w.replace(KV, key, replaced, &[head.encode(&change.stamp).bytes(), &change.stamp, value])?;
     history::keep(w, index, key, change.ended, ChangeKind::Changed)?;
     w.indexes.set(KV, index.get());
     w.changes.keys.push(key.into());
