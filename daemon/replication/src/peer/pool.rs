@@ -137,6 +137,11 @@ impl Pool {
         why.ok().flatten().unwrap_or_default()
     }
 
+    /// Returns whether a member has reported that.
+    pub fn is_left_behind(&self) -> bool {
+        self.shared.dialer.left_behind.borrow().is_some()
+    }
+
     /// Returns the encryption of the newest connection to that node; `None`: there was no connection.
     pub fn encryption(&self, node_id: u64) -> Option<Encryption> {
         let encryption = lock(&self.shared.dialer.encryption);

@@ -384,7 +384,7 @@ async fn assemble(parts: Parts, form: bool) -> Result<Consensus, StartError> {
     replica.raft.run();
     let gauges = Gauges { replica: Arc::clone(&replica), proposer: proposer.clone(), log_ends: Arc::default() };
     let liveness = CoreLiveness::start(&replica);
-    tracker::start(&replica, &announcer, &gauges);
+    tracker::start(&replica, &announcer, &gauges, form);
     let member_disks = MemberDisks::new(Arc::clone(&replica));
     replica.tasks.spawn(member_disks.clone().watch_room());
     if form {

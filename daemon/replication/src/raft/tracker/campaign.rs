@@ -1,39 +1,106 @@
 //! Decides when a node may campaign after its start.
 
 use super::super::announcer::Announcer;
-use super::super::replica::Replica;
+use super::super::messages::Request;
+use super::super::replica::{Peer, Replica};
+use crate::raft_types::NodeInfo;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use konsul_api::number::majority;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::{sleep, timeout};
 
 /// The maximum time to wait for the answers of all members before the first campaign.
 const HEAR_ALL_MAX: Duration = Duration::from_millis(1_500);
+/// The pause before a voter that did not answer is asked again.
+const PAUSE: Duration = Duration::from_millis(250);
+/// Interval at which the node checks whether it has heard a leader.
+const LOOK: Duration = Duration::from_millis(50);
 
-/// Allows this node to campaign. A restarted voter has forgotten its promise not to campaign against a leader, so it waits one lease. The
-/// cluster may also have been recovered without it, so it first asks every member that it can reach. The only voter of a cluster made no
-/// promise.
-pub(super) async fn begin(replica: Arc<Replica>, announcer: Announcer) {
-    let alone = replica.votes_alone();
-    if alone && replica.status().members.len() > 1 {
-        // A learner may know of another process with this node's identity.
-        drop(tokio::time::timeout(HEAR_ALL_MAX, announcer.hear_all()).await);
-        if replica.participation.has_departed() {
-            return;
-        }
-    }
-    if !alone {
-        let all_heard = tokio::time::timeout(HEAR_ALL_MAX, announcer.hear_all());
-        let lease = tokio::time::sleep(replica.settings.lease);
-        tokio::select! {
-            () = replica.tasks.stop.cancelled() => return,
-            (_, ()) = async { tokio::join!(all_heard, lease) } => {}
-        }
-        if replica.participation.has_departed() {
-            return;
-        }
+/// Allows this node to campaign, unless it has to stop. `form`: it forms a cluster, which starts an election by itself.
+pub(super) async fn begin(replica: Arc<Replica>, announcer: Announcer, form: bool) {
+    let is_due = replica.tasks.stop.run_until_cancelled(until_due(&replica, &announcer)).await.is_some();
+    // Another task lets a node depart that was left behind, possibly a moment later.
+    if !is_due || replica.participation.has_departed() || replica.pool.is_left_behind() {
+        return;
     }
     replica.participation.set_may_campaign();
     replica.campaign_as_due();
-    if alone && let Err(error) = replica.raft.trigger().elect(false).await {
+    if !form
+        && replica.votes_alone()
+        && let Err(error) = replica.raft.trigger().elect(false).await
+    {
         tracing::error!(%error, "cannot campaign");
     }
+}
+
+/// Waits until a campaign is safe. A restarted voter has forgotten its promise not to campaign against a leader, so it waits one lease. The
+/// only voter of a cluster made no promise.
+async fn until_due(replica: &Replica, announcer: &Announcer) {
+    // The members are known when the raft core answers its first request. If it has failed, the node stops.
+    drop(replica.raft.with_raft_state(|_| ()).await);
+    // Another member may know of a recovery, or of another process with this node's identity.
+    let all_heard = timeout(HEAR_ALL_MAX, announcer.hear_all());
+    if replica.votes_alone() {
+        return drop(all_heard.await);
+    }
+    let is_current = async {
+        tokio::select! {
+            () = until_leader_is_heard(replica) => {}
+            () = look_for_take_over(replica) => {}
+        }
+    };
+    let (_all_heard, (), ()) = tokio::join!(all_heard, sleep(replica.settings.lease), is_current);
+}
+
+async fn until_leader_is_heard(replica: &Replica) {
+    while replica.leadership.since_heard().is_none() {
+        sleep(LOOK).await;
+    }
+}
+
+/// Asks every member as soon as this node could win an election. A member that has taken over refuses the connection, and this node stops.
+///
+/// An earlier attempt proves nothing: after a power cut the network may be up later than this node, or its certificate may have expired.
+async fn look_for_take_over(replica: &Replica) {
+    until_majority_answers(replica).await;
+    let asked = replica.others().into_iter().map(|peer| async move {
+        // The shared connection may still wait for an attempt that began before.
+        let info = NodeInfo { rpc: replica.pool.address_of(peer.id, &peer.info), ..peer.info };
+        drop(replica.pool.call_apart(peer.id, &info, question(), HEAR_ALL_MAX).await);
+    });
+    join_all(asked).await;
+}
+
+/// Waits until a majority of the voters has answered. Returns at once if this node has no vote.
+async fn until_majority_answers(replica: &Replica) {
+    let (myself, sets) = (replica.identity.node_id, replica.status().voter_sets);
+    let votes = |id: u64| sets.iter().any(|set| set.contains(&id));
+    if !votes(myself) {
+        return;
+    }
+    let voters = replica.others().into_iter().filter(|peer| votes(peer.id));
+    let mut answers: FuturesUnordered<_> = voters.map(|peer| until_it_answers(replica, peer)).collect();
+    let mut heard = BTreeSet::from([myself]);
+    while sets.iter().any(|set| set.intersection(&heard).count() < majority(set.len()))
+        && let Some(id) = answers.next().await
+    {
+        heard.insert(id);
+    }
+}
+
+/// Returns the id of the member when it has answered.
+async fn until_it_answers(replica: &Replica, peer: Peer) -> u64 {
+    while replica.pool.call(peer.id, &peer.info, question(), HEAR_ALL_MAX).await.is_err() {
+        sleep(PAUSE).await;
+    }
+    peer.id
+}
+
+/// Returns a cheap request that every released version answers.
+fn question() -> Bytes {
+    Bytes::from(Request::Report.encode())
 }

@@ -16,14 +16,14 @@ use follow::CoreFollower;
 use housekeeping::Housekeeper;
 use std::sync::Arc;
 
-/// Starts the tasks.
-pub(super) fn start(replica: &Arc<Replica>, announcer: &Announcer, gauges: &Gauges) {
+/// Starts the tasks. `form` means that this node is the first of a new cluster.
+pub(super) fn start(replica: &Arc<Replica>, announcer: &Announcer, gauges: &Gauges, form: bool) {
     let (left_behind, in_touch) = (announcer.clone(), announcer.clone());
     replica.tasks.spawn(async move { left_behind.stay_behind().await });
     let follower = CoreFollower { replica: Arc::clone(replica) };
     replica.tasks.spawn(async move { follower.run().await });
     let (candidate, announcer) = (Arc::clone(replica), announcer.clone());
-    replica.tasks.spawn(async move { campaign::begin(candidate, announcer).await });
+    replica.tasks.spawn(async move { campaign::begin(candidate, announcer, form).await });
     let housekeeper = Housekeeper { replica: Arc::clone(replica), gauges: gauges.clone() };
     replica.tasks.spawn(async move { housekeeper.run().await });
     replica.tasks.spawn(super::snapshot::keep_intact(Arc::clone(replica)));
