@@ -150,7 +150,8 @@ pub(crate) enum Cluster {
     /// Let exactly these members vote, for example those of another site; the others become learners
     #[command(
         after_help = "Without a failed write: members get their votes before others lose them, and leadership moves in \
-                      between. If it is interrupted, the same command continues.\n\n\
+                      between. If it is interrupted, the same command continues. It stops if another move takes the \
+                      votes that it has given.\n\n\
                       Examples:\n  sudo konsulctl cluster move m1 m2 m3\n  sudo konsulctl cluster move n1 n2 n3"
     )]
     Move(membership::Move),

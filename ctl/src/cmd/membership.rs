@@ -3,12 +3,15 @@
 use crate::{
     client::ApiRequest,
     context::Context,
-    exit::{Exit, unmet},
+    exit::{Exit, Stopped, unmet},
     output::{Word, counted},
 };
+use anyhow::Context as _;
 use konsul_api::{
-    cluster::{ClusterStatus, Member, MembershipAnswer, MembershipRequest, TransferAnswer, TransferRequest},
-    number::to_u64,
+    cluster::{
+        ClusterStatus, Member, MemberState, MembershipAnswer, MembershipRequest, TransferAnswer, TransferRequest,
+    },
+    number::{majority, to_u64},
 };
 use serde::Serialize;
 use std::time::{Duration, Instant};
@@ -18,6 +21,12 @@ use tokio::time::sleep;
 pub(super) const CHANGE: Duration = Duration::from_secs(30);
 /// Pause between two attempts to give a vote to a member that has not caught up.
 const PAUSE: Duration = Duration::from_millis(500);
+
+/// Time for the answering node to learn of a change of the voters.
+const LEARN: Duration = Duration::from_secs(5);
+const LOOK: Duration = Duration::from_millis(50);
+/// The next step after a request of a move has failed.
+const INCOMPLETE: &str = "the move is incomplete; make sure that no other one runs, and repeat this command";
 
 /// A warning that was read.
 #[derive(Debug, clap::Args)]
@@ -94,6 +103,7 @@ fn steps(status: &ClusterStatus, wanted: &[&Member]) -> Vec<Step> {
 /// Gives the votes to these members, and takes those of the others.
 pub(crate) async fn move_votes(args: &Move, context: &Context) -> anyhow::Result<Exit> {
     let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
+    check_majority(&status)?;
     let member = |name: &String| {
         let found = status.members.iter().find(|member| member.name == *name || member.id.to_string() == *name);
         found.ok_or_else(|| unmet(format!("{name} is not a member of this cluster; nothing was changed")))
@@ -113,6 +123,7 @@ pub(crate) async fn move_votes(args: &Move, context: &Context) -> anyhow::Result
         );
         return Err(unmet(text));
     }
+    let is_wanted = |member: &Member| wanted.iter().any(|other| other.id == member.id);
     let mut is_changed = false;
     for step in steps(&status, &wanted) {
         match step {
@@ -121,10 +132,11 @@ pub(crate) async fn move_votes(args: &Move, context: &Context) -> anyhow::Result
                 let request = TransferRequest { to: Some(id.to_string()) };
                 let request = ApiRequest::put("/v1/cluster/transfer-leadership").json(&request)?.patient(CHANGE);
                 // Each request names the wanted state, so it may be sent twice.
-                let answer: TransferAnswer = context.client.json_within(&request, CHANGE).await?;
+                let answer: TransferAnswer = context.client.json_within(&request, CHANGE).await.context(INCOMPLETE)?;
                 context.output.step("lead", &answer, || format!("{} leads", answer.to.name))?;
             }
             Step::Demote(id) => {
+                confirm(|member| member.voter || !is_wanted(member), context).await?;
                 let answer = ask(Change::Demote, id, context).await?;
                 if answer.already {
                     continue;
@@ -134,10 +146,44 @@ pub(crate) async fn move_votes(args: &Move, context: &Context) -> anyhow::Result
         }
         is_changed = true;
     }
+    confirm(|member| member.voter == is_wanted(member), context).await?;
     if !is_changed {
         context.output.step("done", &args.voters, || "these members vote already".to_owned())?;
     }
     Ok(Exit::Done)
+}
+
+/// Fails if the answering node reaches no majority, which every step of a move needs.
+fn check_majority(status: &ClusterStatus) -> anyhow::Result<()> {
+    let voters = status.members.iter().filter(|member| member.voter);
+    let reached = voters.clone().filter(|member| member.state != Some(MemberState::Down)).count();
+    if status.leader.is_some() || status.members.is_empty() || reached >= majority(voters.count()) {
+        return Ok(());
+    }
+    let text = format!(
+        "{} reaches no majority of the voters, and a move needs one; nothing was changed. If they are lost, take over: \
+         sudo konsulctl recover run --dry-run",
+        status.node.name
+    );
+    Err(Stopped::because(Exit::Leaderless, text))
+}
+
+/// Fails unless all members have the expected votes. Otherwise two moves at once could each take the votes that the other one gives.
+async fn confirm(is_expected: impl Fn(&Member) -> bool, context: &Context) -> anyhow::Result<()> {
+    let end = Instant::now() + LEARN;
+    loop {
+        let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
+        let Some(other) = status.members.iter().find(|member| !is_expected(member)) else { return Ok(()) };
+        if Instant::now() >= end {
+            let change = if other.voter { "got" } else { "lost" };
+            let text = format!(
+                "{} has {change} its vote meanwhile, perhaps by another move; when that has ended, repeat this command",
+                other.name
+            );
+            return Err(Stopped::because(Exit::Partial, text));
+        }
+        sleep(LOOK).await;
+    }
 }
 
 async fn promote(id: u64, wait: Duration, context: &Context) -> anyhow::Result<()> {
@@ -158,7 +204,7 @@ async fn promote(id: u64, wait: Duration, context: &Context) -> anyhow::Result<(
 async fn ask(change: Change, id: u64, context: &Context) -> anyhow::Result<MembershipAnswer> {
     let request = MembershipRequest { node: Some(id.to_string()), force: true };
     let request = ApiRequest::post(change.path()).json(&request)?.patient(CHANGE);
-    Ok(context.client.json_within(&request, CHANGE).await?)
+    context.client.json_within(&request, CHANGE).await.context(INCOMPLETE)
 }
 
 fn in_words(change: Change, answer: &MembershipAnswer) -> String {

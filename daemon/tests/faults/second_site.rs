@@ -7,6 +7,7 @@ use crate::support::wait::so;
 use crate::support::workload::longest_gap;
 use crate::support::{Node, Options, Outcome, Writers, check_writes, wait_until};
 use std::process::{Command, Stdio};
+use std::thread;
 use std::time::Instant;
 
 fn voters(node: &Node) -> Result<Vec<String>, String> {
@@ -55,4 +56,22 @@ fn votes_move_to_another_site_and_back_without_a_failed_write_although_the_comma
     let refused = konsulctl::run(first, "cluster move n1");
     let why = String::from_utf8(refused.stderr).unwrap();
     assert!(refused.status.code() == Some(3) && why.contains("no failure"), "{why}");
+    two_moves_at_once(&all);
+}
+
+/// Checks that two moves with different voters stop each other, and that a repeated move ends right.
+fn two_moves_at_once(all: &[&Node]) {
+    let moves = [(all[0], "cluster move n1 n2 n3"), (all[3], "cluster move n2 n4 n5")];
+    thread::scope(|scope| {
+        for running in moves.map(|(node, line)| scope.spawn(move || konsulctl::run(node, line))) {
+            let output = running.join().unwrap();
+            let why = String::from_utf8_lossy(&output.stderr);
+            assert!(output.status.success() || why.contains("repeat this command"), "{output:?}");
+        }
+    });
+    let left = voters(all[0]).unwrap();
+    // Each move may take one vote before it notices the other one.
+    assert!(left.len() >= 2, "{left:?}");
+    konsulctl::done(all[0], moves[0].1);
+    assert_eq!(voters(all[0]).unwrap(), ["n1", "n2", "n3"]);
 }
