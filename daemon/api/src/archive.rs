@@ -20,7 +20,7 @@ pub struct ArchiveFacts {
     pub format: u8,
     /// The id of the cluster, a UUID.
     pub cluster_id: String,
-    /// The number of times that the cluster was recovered by force.
+    /// The epoch, which identifies the last recovery without a majority; 0: there was none.
     pub epoch: u32,
     /// The index of the last log entry that the archive covers.
     pub index: u64,
@@ -59,7 +59,7 @@ pub struct SegmentFacts {
     pub id: String,
     /// The id of the cluster, a UUID.
     pub cluster_id: String,
-    /// The number of times that the cluster was recovered by force.
+    /// The epoch, which identifies the last recovery without a majority; 0: there was none.
     pub epoch: u32,
     /// The index of the first log entry in the segment.
     pub first: u64,

@@ -3,8 +3,8 @@
 //! There are two groups of types: those of Consul's API (`kv`, `txn`, `session`, `status`, `agent`, `operator`), whose format Consul
 //! defines, and Konsul's own (`batch`, `cluster`, `ca`, `history`, `join_token`, `audit`, `health`, `archive`, `recover`, `problems`,
 //! `key_page`). The programs also share small functions: `text` decodes files that users edit, `time` formats times, `duration` and
-//! `quote` use the notation of Go, and `error`, `number` and `sync` are used everywhere. This crate does no I/O and does not know where
-//! values come from.
+//! `quote` use the notation of Go, `epoch` orders recoveries, and `error`, `number` and `sync` are used everywhere. This crate does no I/O
+//! and does not know where values come from.
 
 #![warn(missing_docs)]
 
@@ -18,6 +18,7 @@ pub mod ca;
 pub mod catalog;
 pub mod cluster;
 pub mod duration;
+pub mod epoch;
 pub mod error;
 pub mod event;
 pub mod headers;

@@ -23,7 +23,7 @@ pub struct StoppedNode {
     pub node_id: u64,
     /// The id of its cluster, a UUID.
     pub cluster_id: String,
-    /// The number of times that the cluster was recovered by force, as far as this node knows.
+    /// The epoch of the cluster, as far as this node knows.
     pub epoch: u32,
     /// The highest term that the node knows.
     pub term: u64,
@@ -94,7 +94,7 @@ pub struct AskedMember {
 pub enum MemberReply {
     /// It runs in the epoch of the asking node, and its log ends here.
     Runs(LogPosition),
-    /// It runs in a newer epoch, so the cluster was recovered already.
+    /// It runs in a newer epoch, or in that of another take-over, so the cluster was recovered already.
     NewerEpoch,
     /// It runs in an older epoch, and stops when it reaches the asking node.
     OlderEpoch,
@@ -130,4 +130,17 @@ pub struct RejoinAnswer {
     pub name: String,
     /// Its data directory, which also keeps the former data.
     pub data_dir: String,
+    /// The writes in the former data that the cluster does not have.
+    pub discarded: DiscardedWrites,
+}
+
+/// The writes of clients that a node has in its log, and that the cluster which it joins does not have.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiscardedWrites {
+    /// Their number.
+    pub count: u64,
+    /// The file that lists them; `null`: there are none.
+    pub file: Option<String>,
+    /// The reason why there may be more; `null`: the list is complete.
+    pub incomplete: Option<String>,
 }

@@ -12,7 +12,7 @@ const BASE: u8 = 1;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
     pub cluster_id: [u8; 16],
-    /// The number of times that the cluster was recovered by force.
+    /// Identifies the last recovery of the cluster, see [`konsul_api::epoch`].
     pub epoch: u32,
     /// The last log entry whose effects are in the archive.
     pub last: LogId,

@@ -22,7 +22,7 @@ const PLAIN_BYTES_MAX: u64 = 1 << 30;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lineage {
     pub cluster_id: [u8; 16],
-    /// The number of times that the cluster was recovered by force.
+    /// Identifies the last recovery of the cluster, see [`konsul_api::epoch`].
     pub epoch: u32,
     /// The SHA-256 that identifies the previous segment; zeros for the first segment.
     pub previous: [u8; 32],

@@ -13,6 +13,7 @@ use super::entry_requests::{EnterError, EntryHandle};
 use super::founding_promise::{FRESH, Newcomers};
 use super::identity::{self, IdentityFiles};
 use super::local::{self, NoAddress};
+use super::take_over::ToldFork;
 use super::token::{self, Purpose, Token};
 use crate::raft::{Consensus, ProposeError, SupportedVersions};
 use crate::storage::Identity;
@@ -62,6 +63,8 @@ pub struct Entry {
     pub rpc: String,
     /// The name of the datacenter of the cluster that it has joined.
     pub datacenter: ToldDatacenter,
+    /// Where the last recovery of that cluster has forked its log.
+    pub fork: ToldFork,
 }
 
 /// The reason why no cluster was formed.
@@ -95,7 +98,7 @@ impl Newcomer {
         let material = identity::found(&files, &mut keys, &first, Term { now_ms, life: self.life })?;
         tracing::info!(cluster = %uuid::Uuid::from_bytes(cluster_id), "forming a new cluster");
         let identity = Identity { cluster_id, node_id: FIRST, name: self.name.clone(), former: true, epoch: 0 };
-        Ok(Entry { identity, material, rpc, datacenter: ToldDatacenter(None) })
+        Ok(Entry { identity, material, rpc, datacenter: ToldDatacenter(None), fork: ToldFork(None) })
     }
 }
 
@@ -306,12 +309,12 @@ impl JoinParameters<'_> {
     }
 
     fn entered(&self, me: &Newcomer, rpc: String, admitted: Admitted) -> Result<Entry, EnterError> {
-        let Admitted { cluster_id, epoch, node_id, material, datacenter } = admitted;
+        let Admitted { cluster_id, epoch, node_id, material, datacenter, fork } = admitted;
         let kept = IdentityFiles::in_data_dir(&me.data_dir).store(&material);
         kept.map_err(|error| EnterError::Failed { why: chain(&error) })?;
         tracing::info!(node = node_id, cluster = %uuid::Uuid::from_bytes(cluster_id), "admitted to the cluster");
         let identity = Identity { cluster_id, node_id, name: me.name.clone(), former: false, epoch };
-        Ok(Entry { identity, material, rpc, datacenter })
+        Ok(Entry { identity, material, rpc, datacenter, fork })
     }
 }
 

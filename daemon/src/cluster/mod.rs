@@ -21,6 +21,7 @@ pub mod liveness;
 pub mod local;
 pub mod refusals;
 pub mod restart_permit;
+pub mod take_over;
 pub mod token;
 
 pub use bootstrap::{Former, NewNode, begin};

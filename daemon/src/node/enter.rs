@@ -158,7 +158,7 @@ impl Node {
     /// Stores everything that a member must not forget, before this node acts as one.
     async fn keep(&mut self, entry: Entry) -> Result<Identity, EnterError> {
         let failed = |error: &(dyn std::error::Error + 'static)| EnterError::Failed { why: chain(error) };
-        let Entry { identity, material, rpc, datacenter: told } = entry;
+        let Entry { identity, material, rpc, datacenter: told, .. } = entry;
         datacenter::store(&self.config, &told).map_err(|error| failed(&error))?;
         durable::write(&build::address_file(&self.config), rpc.as_bytes()).map_err(|error| failed(&error))?;
         let tls = self.transport.tls().expect("a cluster that is entered is encrypted");

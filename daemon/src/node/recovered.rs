@@ -1,11 +1,15 @@
 //! Moves the log forward after a forced recovery. Clients may have seen log indexes of the lost majority that the surviving node
 //! never had. The log therefore continues at much higher indexes before the node answers, so that clients never see an index twice.
-//! The services of the lost members are kept at the same time, before the leader would remove them with their hosts.
+//! The services of the lost members are kept at the same time, before the leader would remove them with their hosts, and the recovery is
+//! recorded.
 
 use crate::backup::{RestoreError, keep_for_lost_members, leap};
+use crate::cluster::audit::{event, origin};
+use crate::cluster::take_over::TakeOver;
 use crate::raft::{Consensus, Consistency, LeapError, ProposeError, ReadError, continue_beyond};
 use crate::telemetry::chain;
-use konsul_state::{Index, StateError, WriteRecord};
+use konsul_state::{AuditEvent, Index, StateError, WriteRecord};
+use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -25,13 +29,13 @@ enum MoveError {
     Leap(#[from] LeapError),
     #[error("keep the services of the lost members")]
     Services(#[from] RestoreError),
-    #[error("record that the log was moved")]
+    #[error("record the recovery")]
     Propose(#[from] ProposeError),
 }
 
 /// Returns when the log is beyond every index of the lost majority. If that fails, it returns as well, and the next start tries
 /// again.
-pub(super) async fn leave_lost_indexes(consensus: &Consensus, stop: &CancellationToken) {
+pub(super) async fn leave_lost_indexes(consensus: &Consensus, data_dir: &Path, stop: &CancellationToken) {
     if consensus.identity().epoch == 0 {
         return;
     }
@@ -40,7 +44,7 @@ pub(super) async fn leave_lost_indexes(consensus: &Consensus, stop: &Cancellatio
         // The members are known as soon as the log is read. If there are others, the log was moved forward before they joined.
         match consensus.status().members.len() {
             0 => {}
-            1 => match move_on(consensus).await {
+            1 => match move_on(consensus, data_dir).await {
                 Ok(()) => return,
                 Err(error) if failing.get_or_insert_with(Instant::now).elapsed() > PATIENCE => {
                     let advice = "the log continues with indexes that clients may already have received; solve the \
@@ -55,7 +59,7 @@ pub(super) async fn leave_lost_indexes(consensus: &Consensus, stop: &Cancellatio
     }
 }
 
-async fn move_on(consensus: &Consensus) -> Result<(), MoveError> {
+async fn move_on(consensus: &Consensus, data_dir: &Path) -> Result<(), MoveError> {
     let epoch = consensus.identity().epoch.to_le_bytes();
     let (applied, before) = {
         let permit = consensus.permit(Consistency::Leader).await?;
@@ -68,6 +72,27 @@ async fn move_on(consensus: &Consensus) -> Result<(), MoveError> {
     };
     continue_beyond(consensus, Index::new(applied + 1), leap(applied)).await?;
     keep_for_lost_members(consensus).await?;
+    match TakeOver::load(data_dir) {
+        Ok(Some(take_over)) if take_over.epoch == consensus.identity().epoch => record(consensus, &take_over).await?,
+        // An earlier version has recovered the cluster.
+        Ok(_) => {}
+        Err(error) => {
+            tracing::error!(%error, "cannot read the description of the recovery; former members are not watched")
+        }
+    }
     consensus.propose(&WriteRecord { key: KEY, value: &epoch, index: before }).await?;
+    Ok(())
+}
+
+/// Writes the record of the recovery, and its row in the audit.
+async fn record(consensus: &Consensus, take_over: &TakeOver) -> Result<(), MoveError> {
+    let earlier = consensus.state().view().and_then(|view| TakeOver::read(&view))?;
+    take_over.write(consensus, earlier.map_or(0, |(_, index)| index)).await?;
+    let TakeOver { epoch, time_ms, fork, former } = take_over;
+    let what = format!("epoch {epoch}, after index {}; excluded members: {}", fork.index, former.len());
+    let from = origin("", &consensus.identity().name);
+    let (time_ms, event) = (*time_ms, event::CLUSTER_RECOVER);
+    let row = AuditEvent { time_ms, event, who: "offline recovery", from: &from, what: &what, outcome: "ok" };
+    consensus.propose(&vec![row]).await?;
     Ok(())
 }

@@ -3,6 +3,7 @@
 
 use super::build;
 use super::catalog::Replicated;
+use super::former_members::FormerMembers;
 use super::handler::{Handler, Services};
 use super::listen::{OwnFile, Ports};
 use super::opening::{self, Opening};
@@ -34,6 +35,7 @@ use crate::shutdown::Hangups;
 use crate::storage::Identity;
 use crate::systemd::{Latch, Supervisor};
 use crate::telemetry;
+use konsul_api::epoch::recoveries;
 use konsul_state::AclWrite;
 use std::sync::Arc;
 use tokio::net::TcpListener;
@@ -245,7 +247,7 @@ impl Node {
         let Node { config, clock, metrics, storage, space, transport, supervisor, sight, .. } = self;
         let known = build::local(&config, Some(&identity));
         open.pool.become_member(known.clone());
-        metrics.cluster.recovery_epoch.set(u64::from(identity.epoch));
+        metrics.cluster.recovery_epoch.set(u64::from(recoveries(identity.epoch)));
         let form = identity.former && storage.is_empty();
         let parts = Parts {
             config: build::raft(&config),
@@ -268,7 +270,7 @@ impl Node {
             open.dns.take().into_iter().for_each(|dns| drop(dns.send(consensus.clone())));
         }
         complete_formation(&consensus, stop).await;
-        recovered::leave_lost_indexes(&consensus, stop).await;
+        recovered::leave_lost_indexes(&consensus, &config.storage.data_dir, stop).await;
         let audit = Audit::new(clock, metrics.cluster.clone());
         if form {
             let by = open.lobby.requester();
@@ -310,6 +312,11 @@ impl Member {
         };
         let duties = build::duties(config, &parts, metrics, issuer, liveness);
         duties::begin(duties, config, &work.tasks, &work.stop);
+        if consensus.identity().epoch > 0 {
+            let local = build::local(config, Some(consensus.identity()));
+            let former = FormerMembers::new(consensus.clone(), self.transport.clone(), local, *clock);
+            work.tasks.spawn(work.stop.clone().run_until_cancelled_owned(Box::pin(former.watch())));
+        }
         // The audit stops together with HTTP, so that its last rows are written while peers can still be reached.
         work.tasks.spawn(audit.clone().run(consensus.clone(), open.http.stop.clone()));
         let services = Services {

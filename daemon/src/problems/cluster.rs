@@ -28,7 +28,13 @@ const CERTIFICATE_CRITICAL_MS: u64 = 8 * HOUR_MS;
 const AUTHORITY_MS_MIN: u64 = 30 * DAY_MS;
 
 /// Returns the members that do not work, and the danger for the cluster. `maintained`: the hosts in maintenance, in lower case.
-pub(super) fn members(status: &ClusterStatus, maintained: &BTreeSet<String>, now_ms: u64) -> Vec<Problem> {
+/// `learners`: the ids of members that are not meant to vote.
+pub(super) fn members(
+    status: &ClusterStatus,
+    maintained: &BTreeSet<String>,
+    learners: &BTreeSet<u64>,
+    now_ms: u64,
+) -> Vec<Problem> {
     let is_well = |member: &Member| member.state.is_none_or(|state| state == MemberState::Alive);
     let is_missed = |member: &&Member| !is_well(member) && !maintained.contains(&member.name.to_ascii_lowercase());
     let missed: Vec<&Member> = status.members.iter().filter(is_missed).collect();
@@ -54,7 +60,7 @@ pub(super) fn members(status: &ClusterStatus, maintained: &BTreeSet<String>, now
         // One problem in all: the missing members are why no other one can lead.
         found.iter_mut().for_each(|problem| problem.explanation.explained_by = Some(QUORUM.to_owned()));
     }
-    found.extend(quorum(status, missed.first().copied()));
+    found.extend(quorum(status, learners, missed.first().copied()));
     found
 }
 
@@ -64,7 +70,7 @@ pub(super) fn member_id(name: &str) -> String {
 }
 
 /// `missed`: a member that should work and does not.
-fn quorum(status: &ClusterStatus, missed: Option<&Member>) -> Option<Problem> {
+fn quorum(status: &ClusterStatus, learners: &BTreeSet<u64>, missed: Option<&Member>) -> Option<Problem> {
     let found = |severity, text| Some(Problem::new(QUORUM.to_owned(), ProblemKind::Quorum, severity, text));
     if status.leader.is_none() {
         let voters = status.members.iter().filter(|member| member.voter);
@@ -79,7 +85,8 @@ fn quorum(status: &ClusterStatus, missed: Option<&Member>) -> Option<Problem> {
         return found(Severity::Critical, text);
     }
     // A silent voter loses its vote after a while, and gets it back later.
-    let counts = |member: &&Member| member.voter || member.state == Some(MemberState::Down);
+    let counts =
+        |member: &&Member| member.voter || (member.state == Some(MemberState::Down) && !learners.contains(&member.id));
     let intended = status.members.iter().filter(counts).count().saturating_sub(1) / 2;
     let left = status.failure_tolerance;
     // Without a report of the leader, nothing is known about the other members.
@@ -219,7 +226,9 @@ pub(super) mod tests {
     #[test]
     fn a_missing_member_is_a_problem_and_so_is_the_lost_reserve() {
         let none = BTreeSet::new();
-        let found = |states: &[&str], left, has_leader| members(&status(states, left, has_leader), &none, NOW_MS);
+        let found = |states: &[&str], left, has_leader| {
+            members(&status(states, left, has_leader), &none, &BTreeSet::new(), NOW_MS)
+        };
         assert_eq!(texts(&found(&["alive", "alive", "alive"], 1, true)), [""; 0]);
         let one = found(&["alive", "alive", "down"], 0, true);
         assert_eq!(texts(&one), ["the member n3 does not answer", "the next failure stops the cluster"]);
@@ -236,9 +245,18 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn silent_learners_are_no_lost_reserve_unless_they_are_meant_to_vote() {
+        let mut status = status(&["alive", "alive", "alive", "down", "down"], 1, true);
+        status.members.iter_mut().for_each(|member| member.voter = member.id <= 3);
+        let count =
+            |learners: &[u64]| members(&status, &BTreeSet::new(), &learners.iter().copied().collect(), NOW_MS).len();
+        assert_eq!((count(&[4, 5]), count(&[])), (2, 3));
+    }
+
+    #[test]
     fn a_member_in_maintenance_may_be_away() {
         let maintained = BTreeSet::from(["n3".to_owned()]);
-        let found = members(&status(&["alive", "alive", "down"], 0, true), &maintained, NOW_MS);
+        let found = members(&status(&["alive", "alive", "down"], 0, true), &maintained, &BTreeSet::new(), NOW_MS);
         assert_eq!(texts(&found), [""; 0]);
     }
 

@@ -51,7 +51,7 @@ mod tests {
 
     fn found(states: &[&str], left: u32, member: &str, disk: DiskReport) -> Vec<Problem> {
         let status = status(states, left, true);
-        let mut found = members(&status, &BTreeSet::new(), 0);
+        let mut found = members(&status, &BTreeSet::new(), &BTreeSet::new(), 0);
         name(&mut found, &status, &BTreeMap::from([(member.to_owned(), disk)]));
         found
     }

@@ -1,15 +1,16 @@
 //! Decides what fails now. Knows nothing about: HTTP.
 //!
 //! `catalog` finds services and hosts that do not work, `cluster` members, backups and certificates that need an operator, `disks` a lack
-//! of space or speed, and `settings` hosts with a wrong configuration.
-//! `answer` says which one explains which, and puts them into words, so that the page, notifications and
-//! `konsulctl` say the same. All are pure functions. Their limits are those of the alerts in `grafana/alerts`.
+//! of space or speed, `settings` hosts with a wrong configuration, and `split` a second cluster after a recovery. `answer` says which one
+//! explains which, and puts them into words, so that the page, notifications and `konsulctl` say the same. All are pure functions. Their
+//! limits are those of the alerts in `grafana/alerts`.
 
 mod answer;
 mod catalog;
 mod cluster;
 mod disks;
 mod settings;
+mod split;
 #[cfg(test)]
 mod tests;
 
@@ -24,7 +25,7 @@ use konsul_api::kv::NOTIFICATIONS;
 use konsul_api::number::to_u64;
 use konsul_api::problems::{ClusterSummary, Hidden, Problem, ProblemKind, Problems};
 use konsul_state::{Level, Resource, StateError, View};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use cluster::Certificates;
 
@@ -39,6 +40,8 @@ pub(crate) struct Facts {
     /// The description of a state that has reached its size limit.
     pub(crate) full_state: Option<String>,
     pub(crate) certificates: Certificates,
+    /// The ids of the silent members that are meant to stay learners.
+    pub(crate) learners: BTreeSet<u64>,
     pub(crate) datacenter: String,
     /// The names of the datacenter that the members use, the oldest member first.
     pub(crate) datacenters: Vec<MemberDatacenter>,
@@ -83,10 +86,11 @@ fn everything(view: &View, facts: &Facts, reported: &Reported) -> Result<Vec<Pro
     let times = Times { now_ms: *now_ms, cluster_age_ms: view.times()?.cluster_ms };
     let (notifications, _) = view.kv_get(NOTIFICATIONS.as_bytes())?;
     let mut found = catalog.problems;
-    found.extend(cluster::members(status, &catalog.maintained, *now_ms));
+    found.extend(cluster::members(status, &catalog.maintained, &facts.learners, *now_ms));
     disks::name(&mut found, status, &facts.disks);
     found.extend(facts.full_state.as_deref().map(disks::full_state));
     found.extend(settings::ignored_files(view)?);
+    found.extend(split::find(view)?);
     found.extend(settings::other_datacenters(&facts.datacenters));
     found.extend(cluster::backups(reported, times));
     found.extend(notifications.and_then(|record| cluster::messages(record.value, *now_ms)));

@@ -86,6 +86,7 @@ fn answer_to(situation: &Situation<'_>) -> Problems {
         disks: BTreeMap::new(),
         full_state: None,
         certificates: Certificates { own_ms: Some(NOW_MS + situation.certificate_left_ms), authority_ms: None },
+        learners: BTreeSet::new(),
         datacenter: "dc1".to_owned(),
         datacenters: Vec::new(),
         now_ms: NOW_MS,

@@ -96,7 +96,7 @@ pub use schema::KEY_BYTES_MAX;
 pub use session::{Behavior, ExpireSessions, SESSIONS_MAX, Session, SessionWrite};
 pub use split_group::{GroupPart, divide_group, shared_commands};
 pub use store::Store;
-pub use times::{Times, stamp, times_of};
+pub use times::{Times, command_of, stamp, times_of};
 pub use txn::{TXN_RESULT_BYTES_MAX, TxnAnswer, TxnOp};
 pub use version::{
     UpgradeCluster, VERSION_MAX, VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_CHECK_POINTS, VERSION_OF_CUT_OFF,

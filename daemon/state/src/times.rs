@@ -39,6 +39,11 @@ pub fn times_of(entry: &[u8]) -> Option<Times> {
     split(entry).ok()?.0
 }
 
+/// Returns the encoded command of an entry, without its times.
+pub fn command_of(entry: &[u8]) -> Result<&[u8], DecodeError> {
+    Ok(split(entry)?.1)
+}
+
 /// Splits an entry into its times, if it has them, and its command.
 pub(crate) fn split(entry: &[u8]) -> Result<(Option<Times>, &[u8]), DecodeError> {
     let [VERSION, NUMBER, fields @ ..] = entry else { return Ok((None, entry)) };

@@ -6,6 +6,7 @@ use crate::support::members::wait_audited;
 use crate::support::wait::so;
 use crate::support::{Cluster, Http, Node, wait_until};
 use konsul_api::archive::{OfflineRestoreAnswer, VerifyAnswer};
+use konsul_api::epoch::recoveries;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use std::process::Command;
@@ -191,7 +192,7 @@ fn all_hosts_are_lost_and_the_cluster_continues_from_an_encrypted_archive_beyond
     let config = all[0].config.to_str().unwrap();
     let line = format!("snapshot restore b.kbs.age --empty-host --identity key.txt --config {config}");
     let restored: OfflineRestoreAnswer = ctl(&cluster, &line);
-    assert_eq!((&restored.cluster_id, restored.epoch), (&cluster_id, 1));
+    assert_eq!((&restored.cluster_id, recoveries(restored.epoch)), (&cluster_id, 1));
     cluster.nodes.iter().for_each(Node::start);
     let status = cluster.wait_healthy();
     assert_eq!(status.cluster_id, cluster_id);

@@ -53,6 +53,7 @@ mod recovery;
 mod recovery_mistakes;
 mod refusals;
 mod reload;
+mod restore_mistakes;
 mod restored_locks;
 mod rights;
 mod second;

@@ -143,7 +143,7 @@ fn a_moment_is_right_or_refused_whatever_became_of_the_log() {
     cluster.nodes.iter().enumerate().filter(|(at, _)| *at != first).for_each(|(_, node)| node.kill9());
     recover(&cluster, &cluster.nodes[second]);
     let mut service = follow(second);
-    wait_archive(places[second].path(), "/e1/");
+    wait_archive(places[second].path(), "/e1");
     count_on(&cluster.nodes[second], 4 * STEP..5 * STEP, &mut known);
     service.end();
 

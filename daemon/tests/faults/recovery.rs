@@ -2,8 +2,9 @@
 
 use crate::support::ctl::konsulctl;
 use crate::support::wait::so;
-use crate::support::{Cluster, Http, Node, Options, wait_until};
+use crate::support::{Cluster, Http, Node, Options, Timing, net, skip, wait_until};
 use konsul_api::cluster::EnteredAnswer;
+use konsul_api::epoch::recoveries;
 use konsul_api::join_token::JoinTokenAnswer;
 use konsul_api::recover::{RecoverAnswer, RecoverPlan, StoppedNode};
 use std::path::Path;
@@ -77,7 +78,7 @@ fn recover(cluster: &Cluster, survivor: &Node) -> RecoverAnswer {
     assert_eq!(would.survivor.epoch, 0);
     let began = Instant::now();
     let recovered: RecoverAnswer = done(&["recover", "apply", "--plan", plan, "--config", config, "--yes", "--json"]);
-    assert_eq!((recovered.epoch, recovered.node_id), (1, would.survivor.node_id));
+    assert_eq!((recoveries(recovered.epoch), recovered.node_id), (1, would.survivor.node_id));
     survivor.start();
     let mut client = Http::with_timeout(survivor.http, SHORT);
     wait_until("the survivor takes a write", || match client.put("x", "", b"after") {
@@ -169,6 +170,39 @@ fn an_old_majority_that_went_on_out_of_reach_stops_when_the_survivor_is_back() {
     });
     // There were two states, but never in one cluster: a node with the other state serves no requests.
     rejoin(&cluster, &others.iter().collect::<Vec<_>>(), "after");
+}
+
+#[test]
+fn nodes_that_are_up_before_their_network_acknowledge_nothing_when_it_works() {
+    if let Some(why) = net::missing() {
+        return skip(&why);
+    }
+    let cluster = Cluster::with(Options { nodes: 3, net: true, timing: Timing::Lan, ..Options::default() });
+    let [survivor, others @ ..] = cluster.nodes.as_slice() else { panic!("three nodes") };
+    cluster.nodes.iter().for_each(Node::kill9);
+    recover(&cluster, survivor);
+    cluster.net().cut(&[(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)]);
+    others.iter().for_each(Node::start);
+    for node in others {
+        wait_until("it serves without a leader", || so(!node.status()?.members.is_empty(), "it starts"));
+        node.wait_log(&["peer not reached", "n1"]);
+    }
+    let stop = AtomicBool::new(false);
+    thread::scope(|scope| {
+        for node in others {
+            let stop = &stop;
+            scope.spawn(move || {
+                while !stop.load(Ordering::Relaxed) {
+                    let reply = Http::with_timeout(node.http, SHORT).put("x", "", b"from the old majority");
+                    assert!(!reply.is_ok_and(|reply| reply.is_true()), "{} has acknowledged a write", node.name);
+                    thread::sleep(Duration::from_millis(2));
+                }
+            });
+        }
+        cluster.net().heal();
+        others.iter().for_each(is_left_behind);
+        stop.store(true, Ordering::Relaxed);
+    });
 }
 
 /// Configures a node that gets its certificates from the cluster's own authority.

@@ -1,9 +1,14 @@
 //! Mistakes with `konsulctl recover run` and `recover rejoin`. Each is refused with the next step, or ends right.
 
+use crate::support::archives::put;
 use crate::support::ctl::konsulctl as program;
+use crate::support::members::wait_audited;
 use crate::support::wait::so;
 use crate::support::{Cluster, Node, Options, ask, entered, konsulctl, wait_until};
+use konsul_api::archive::ArchiveFacts;
+use konsul_api::problems::Problems;
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -136,6 +141,8 @@ fn mistakes_in_a_take_over_are_refused_or_end_right() {
 
     cluster.nodes.iter().for_each(Node::kill9);
     wait_leaderless(n4);
+    let moved = konsulctl::run(n4, "cluster move n4 --force");
+    assert!(String::from_utf8_lossy(&moved.stderr).contains("take over: sudo konsulctl recover run"), "{moved:?}");
     is_refused(n4, &run, "then add --dead n5");
     n5.start();
     wait_leaderless(n5);
@@ -205,5 +212,71 @@ fn rejoins(survivor: &Node, n1: &Node, n5: &Node) {
 
     is_refused(n5, &for_one_host, "already used");
     assert!(!is_marked(n5));
-    Recover::on(n5, &rejoin()).ends(0, "n5 is a member again");
+    Recover::on(n5, &rejoin()).ends(0, "Discarded: no write of this host");
+}
+
+#[test]
+fn two_take_overs_are_reported_and_the_writes_of_the_side_that_is_given_up_are_listed() {
+    let cluster = entered(Options { nodes: 3, ..Options::default() });
+    let [n1, n2, n3] = cluster.nodes.as_slice() else { panic!("three nodes") };
+    let id = n1.status().unwrap().cluster_id;
+    put(n1, "color", "before");
+    cluster.assert_digests_equal();
+    n1.terminate();
+    put(n3, "late", "lost");
+    wait_for(n3, "/v1/kv/late?raw&stale", "lost");
+    cluster.nodes.iter().for_each(Node::kill9);
+
+    // Each host takes over while the other one is off.
+    let of_n2 = format!("run --dead n1 --dead n3 --cluster {id}");
+    Recover::on(n2, &of_n2).kill_before_the_start();
+    Recover::on(n1, &format!("run --dead n2 --dead n3 --cluster {id}")).ends(0, "the node leads");
+    Recover::on(n2, &of_n2).ends(0, "the node leads");
+    wait_audited(n1, "cluster.recover", &["n1", "excluded members: 2"]);
+    put(n1, "color", "one");
+    put(n2, "color", "two");
+    wait_for(n1, "/v1/cluster/problems", "The cluster also continues on n2");
+    wait_for(n2, "/v1/cluster/problems", "recover rejoin --allow-lost-writes");
+    a_restore_follows_one_side(&cluster, [(n1, "one"), (n2, "two")]);
+
+    let rejoin = format!("rejoin {}", konsulctl::done(n1, "cluster generate-token --role learner --uses 2"));
+    is_refused(n2, &rejoin, "override: --allow-lost-writes");
+    Recover::on(n2, &format!("{rejoin} --allow-lost-writes")).ends(0, "Discarded: at least 1 write of this host");
+    assert_eq!(discarded(n2), [r#""set" "color" "dHdv""#]);
+    Recover::on(n3, &rejoin).ends(0, "Discarded: 1 write of this host, listed in");
+    assert_eq!(discarded(n3), [r#""set" "late" "bG9zdA==""#]);
+    wait_for(n2, "/v1/kv/color?raw", "one");
+    wait_until("the split has ended", || {
+        let found: Problems = n2.get("/v1/cluster/problems").map_err(|error| error.to_string())?.json();
+        so(found.problems.iter().all(|problem| problem.id != "split"), found.headline)
+    });
+}
+
+/// `sides`: the leader of each side, with its value of the key `color`.
+fn a_restore_follows_one_side(cluster: &Cluster, sides: [(&Node, &str); 2]) {
+    let (place, node) = (cluster.dir.join("backups").display().to_string(), sides[0].0);
+    let saved = sides.map(|(node, _)| konsulctl::done(node, &format!("snapshot save --to {place} --json")));
+    let unclear = [
+        (format!("snapshot restore {place} --yes"), "choose one with --of-epoch"),
+        (format!("snapshot rollback --from {place} --dry-run"), "specify an archive"),
+    ];
+    for (line, words) in unclear {
+        let output = konsulctl::run(node, &line);
+        let why = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(REFUSED) && why.contains(words), "{line}: {output:?}");
+    }
+    konsulctl::done(node, &format!("snapshot prune {place} --keep-last 1"));
+    for (saved, (_, color)) in saved.iter().zip(sides) {
+        let ArchiveFacts { epoch, index, .. } = serde_json::from_str(saved).unwrap();
+        let line = format!("snapshot get {place} color --at-index {index} --of-epoch {epoch}");
+        assert_eq!(konsulctl::done(node, &line), color);
+    }
+}
+
+/// Returns operation, key and value of each write that a rejoin has listed.
+fn discarded(node: &Node) -> Vec<String> {
+    let mut files = fs::read_dir(&node.data_dir).unwrap().map(|entry| entry.unwrap().path());
+    let file = files.find(|path| path.extension().is_some_and(|extension| extension == "jsonl")).unwrap();
+    let described = |write: Value| format!("{} {} {}", write["op"], write["key"], write["value"]);
+    fs::read_to_string(file).unwrap().lines().map(|line| described(serde_json::from_str(line).unwrap())).collect()
 }

@@ -38,8 +38,8 @@ pub(crate) enum Recover {
     #[command(
         after_help = "For a member that a recovered cluster refuses, or that lost its majority for good. It stops the \
                       node, and asks the cluster to admit it as a new member with the same name. Only then does it set \
-                      the data aside. With a token for a learner the node does not vote. After an interruption, run it \
-                      again.\n\n\
+                      the data aside. It counts the writes that the cluster lacks, and lists them in a file. With a \
+                      token for a learner the node does not vote. After an interruption, run it again.\n\n\
                       Examples:\n  sudo konsulctl recover rejoin -            # then paste the token\n  \
                       sudo konsulctl recover rejoin --token-file token.txt\n\n\
                       Exit codes: 0 the node is a member again, 1 failed, 2 wrong usage, 3 refused, or not \

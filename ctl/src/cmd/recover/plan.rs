@@ -5,6 +5,7 @@ use crate::{
     output,
 };
 use konsul_api::{
+    epoch::are_rivals,
     number::majority,
     number::to_u64,
     recover::{AskedMember, MemberReply, RecoverPlan, StoppedNode},
@@ -31,6 +32,13 @@ pub(super) fn plan(mut nodes: Vec<StoppedNode>) -> anyhow::Result<RecoverPlan> {
         let text = format!(
             "{} belongs to cluster {}, but {} to cluster {}: use only nodes of one cluster",
             survivor.name, survivor.cluster_id, other.name, other.cluster_id
+        );
+        return Err(usage(text));
+    }
+    if let Some(other) = nodes.iter().filter(usable).find(|node| are_rivals(node.epoch, survivor.epoch)) {
+        let text = format!(
+            "{} and {} continue the cluster after different take-overs: use only nodes of the side that is to continue",
+            survivor.name, other.name
         );
         return Err(usage(text));
     }
@@ -133,10 +141,9 @@ pub(super) fn in_words(plan: &RecoverPlan) -> String {
     let table = output::table(&["Node", "Term", "Index", "Epoch", ""], rows);
     let warnings: String = plan.warnings.iter().map(|warning| format!("\n! {warning}")).collect();
     format!(
-        "{table}\n\nCluster {}: {} continues alone, in epoch {}. Missing: {}.{warnings}",
+        "{table}\n\nCluster {}: {} continues alone, in a new epoch. Missing: {}.{warnings}",
         plan.cluster_id,
         plan.survivor.name,
-        plan.epoch + 1,
         if plan.missing.is_empty() { "none".to_owned() } else { plan.missing.join(", ") }
     )
 }
@@ -220,5 +227,7 @@ mod tests {
         assert_eq!(exit_of(vec![damaged]), Exit::Damaged);
         let other = StoppedNode { cluster_id: "d".to_owned(), ..left(2, 3, 9) };
         assert_eq!(exit_of(vec![left(1, 3, 9), other]), Exit::Usage);
+        let rivals = [(1, 1_000_001), (2, 1_000_002)].map(|(id, epoch)| StoppedNode { epoch, ..left(id, 3, 9) });
+        assert_eq!(exit_of(rivals.into()), Exit::Usage);
     }
 }

@@ -4,8 +4,8 @@ use super::{
     node::Node,
     service::{Service, check_needed},
 };
-use crate::{cmd::cluster::read_token, context::Context, exit::Exit};
-use konsul_api::token::Token;
+use crate::{cmd::cluster::read_token, context::Context, exit::Exit, output::counted};
+use konsul_api::{recover::DiscardedWrites, token::Token};
 use std::path::PathBuf;
 
 /// `konsulctl recover rejoin`.
@@ -17,6 +17,9 @@ pub(crate) struct Rejoin {
     /// Read the token from this file
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
+    /// Continue although this node works, for example after two take-overs. Writes that only its side has are discarded
+    #[arg(long)]
+    allow_lost_writes: bool,
     #[command(flatten)]
     service: Service,
     #[command(flatten)]
@@ -24,21 +27,32 @@ pub(crate) struct Rejoin {
 }
 
 pub(super) async fn run(rejoin: Rejoin, context: &Context) -> anyhow::Result<Exit> {
-    let Rejoin { token, token_file, service, node } = rejoin;
+    let Rejoin { token, token_file, allow_lost_writes, service, node } = rejoin;
     node.check_readable()?;
     let token = Token::parse(&read_token(token, token_file, context)?)?.render();
     let is_running = node.if_stopped()?.is_none();
-    if is_running {
-        check_needed(context).await?;
+    if is_running && !allow_lost_writes {
+        check_needed(context, "--allow-lost-writes").await?;
     }
     let mut halted = service.halt(is_running, context.output)?;
     let done = match halted.attempt(|| node.rejoin(&token)).await {
         Ok(done) => done,
         Err(error) => return Err(halted.abandon(error)),
     };
-    let text = format!("{} joins with the token; its former data stays in {}", done.name, done.data_dir);
+    let discarded = in_words(&done.discarded);
+    let text = format!("{} joins with the token; its former data stays in {}\n{discarded}", done.name, done.data_dir);
     context.output.step("rejoin", &done, || text)?;
     halted.start("the node joins again", context).await?;
     context.output.step("ready", &done.name, || format!("{} is a member again", done.name))?;
     Ok(Exit::Done)
+}
+
+fn in_words(DiscardedWrites { count, file, incomplete }: &DiscardedWrites) -> String {
+    let writes = counted(*count, "write");
+    match (file, incomplete) {
+        (None, None) => "Discarded: no write of this host".to_owned(),
+        (None, Some(why)) => format!("Discarded: an unknown number of writes; {why}"),
+        (Some(file), None) => format!("Discarded: {writes} of this host, listed in {file}"),
+        (Some(file), Some(why)) => format!("Discarded: at least {writes} of this host, listed in {file}; {why}"),
+    }
 }

@@ -19,7 +19,7 @@ pub(super) struct Risks {
     /// Continue although another member has newer writes. They are lost
     #[arg(long)]
     allow_lost_writes: bool,
-    /// Continue although another host has taken over, or may be doing so. Both accept writes, and neither notices the other
+    /// Continue although another host has taken over, or may be doing so. Both accept writes, and report that when they meet
     #[arg(long)]
     allow_two_clusters: bool,
     /// Continue although this host lacks the sealing key. The cluster cannot admit hosts or renew certificates without it

@@ -60,7 +60,7 @@ pub(super) async fn run(run: &Run, context: &Context) -> anyhow::Result<Exit> {
     let mut earlier = None;
     if stopped.is_none() {
         if !run.risks.allow_ending_majority {
-            check_needed(context).await?;
+            check_needed(context, "--allow-ending-majority").await?;
         }
         match running::look(&run.node, context).await? {
             Some((here, survey)) => {

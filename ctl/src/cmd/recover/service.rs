@@ -37,12 +37,12 @@ pub(super) struct Halted<'s> {
     output: Output,
 }
 
-/// Fails if a working member answers, which must neither stop nor be recovered.
-pub(super) async fn check_needed(context: &Context) -> anyhow::Result<()> {
+/// Fails if a working member answers, which must neither stop nor be recovered. `option`: overrides this check.
+pub(super) async fn check_needed(context: &Context, option: &str) -> anyhow::Result<()> {
     match health(&context.client, "/health/ready").await {
-        Ok(health) if health.ok => {
-            Err(unmet("the node that answers is a working member of its cluster: nothing has to be recovered"))
-        }
+        Ok(health) if health.ok => Err(unmet(format!(
+            "the node that answers is a working member of its cluster: nothing has to be recovered (override: {option})"
+        ))),
         Ok(_) | Err(_) => Ok(()),
     }
 }

@@ -2,10 +2,14 @@
 
 use super::backup_location::{self, Segment, Shelved};
 use crate::duration::now_ms;
-use std::path::Path;
+use konsul_api::{epoch::are_rivals, time::rfc3339};
+use std::{collections::BTreeSet, path::Path};
 
 /// The clocks of successive leaders may have differed by this much, so segments up to this much later are read in any case.
 const SLACK_MS: u64 = 2 * 3600 * 1000;
+
+/// A side of a split cluster counts as given up if its newest file is this much older than an archive of the other side.
+const GIVEN_UP_MS: u64 = 24 * 3600 * 1000;
 
 /// The requested moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,6 +71,35 @@ impl BackupIndex {
         Self { archives, segments, now_ms }
     }
 
+    /// Keeps only the files of this epoch. Returns whether it has an archive.
+    pub(super) fn keep_epoch(&mut self, epoch: u32) -> bool {
+        self.archives.retain(|archive| archive.epoch == epoch);
+        self.segments.retain(|segment| segment.epoch == epoch);
+        !self.archives.is_empty()
+    }
+
+    /// Keeps only one history of the cluster. If the cluster had several at that moment, the error describes them.
+    pub(super) fn keep_one_history(&mut self, wanted: Wanted) -> Result<(), String> {
+        let Some(base) = self.bases(wanted).next() else { return Ok(()) };
+        let times = backup_location::last_times(&self.archives, &self.segments);
+        let until_ms = |epoch: u32| times.get(&(base.cluster_id.clone(), epoch)).copied().unwrap_or_default();
+        let competes = |epoch: &u32| match wanted {
+            _ if are_rivals(*epoch, base.epoch) => until_ms(*epoch).saturating_add(GIVEN_UP_MS) > base.created_ms(),
+            // The lost majority has continued after the recovery, or a clock was wrong.
+            Wanted::Time(_) => *epoch != base.epoch && until_ms(*epoch) > base.created_ms(),
+            Wanted::Everything | Wanted::Index(_) => false,
+        };
+        let others: BTreeSet<u32> = self.bases(wanted).map(|archive| archive.epoch).filter(competes).collect();
+        let epoch = base.epoch;
+        if others.is_empty() {
+            self.archives.retain(|archive| !are_rivals(archive.epoch, epoch));
+            return Ok(());
+        }
+        let described = |epoch: u32| format!("epoch {epoch} (until {})", rfc3339(until_ms(epoch)));
+        let all: Vec<String> = std::iter::once(epoch).chain(others).map(described).collect();
+        Err(format!("the cluster has continued separately in {}", all.join(" and ")))
+    }
+
     /// Returns the archives from which the moment can be reached, the newest first. Their names contain the time of the host that made
     /// them, in whole seconds.
     pub(super) fn bases(&self, wanted: Wanted) -> impl Iterator<Item = &Shelved> {
@@ -81,7 +114,7 @@ impl BackupIndex {
     /// was behind, and the archive is later as well.
     fn follows_later_file(&self, archive: &Shelved, ms: u64) -> bool {
         let is_later = |time_ms: u64| time_ms > ms && time_ms <= self.now_ms;
-        let is_before = |epoch: u32, index: u64| (epoch, index) <= (archive.epoch, archive.index);
+        let is_before = |epoch: u32, index: u64| epoch == archive.epoch && index <= archive.index;
         self.archives.iter().any(|other| is_before(other.epoch, other.index) && is_later(other.created_ms()))
             || self.segments.iter().any(|segment| is_before(segment.epoch, segment.last) && is_later(segment.until_ms))
     }
@@ -195,6 +228,43 @@ mod tests {
         assert_eq!(kept.next(Wanted::Time(at(60))), None);
         let ends = kept.behind(kept.bases(Wanted::Index(20)).next().expect("an archive"), Wanted::Index(20));
         assert_eq!((ends.end, ends.segments.len()), (20, 2));
+    }
+
+    #[test]
+    fn a_moment_with_two_histories_is_refused_until_an_epoch_is_chosen() {
+        const ONE: u32 = 1_000_001;
+        const OTHER: u32 = 1_000_002;
+        let split = || {
+            let archives = [(0, 10, 0), (ONE, 1_000, 20), (OTHER, 1_000, 30)];
+            kept(&archives, &[(0, 11, 15, 5), (ONE, 1_001, 1_010, 50), (OTHER, 1_001, 1_020, 40)])
+        };
+        let epoch = |mut kept: BackupIndex, wanted| {
+            kept.keep_one_history(wanted).map(|()| kept.bases(wanted).next().map(|archive| archive.epoch))
+        };
+        for wanted in [Wanted::Everything, Wanted::Index(1_005), Wanted::Time(at(35))] {
+            let why = epoch(split(), wanted).expect_err("two histories");
+            assert!(why.contains("epoch 1000001 (until 2026-12-20T14:00:50") && why.contains("epoch 1000002"), "{why}");
+            let mut chosen = split();
+            assert!(chosen.keep_epoch(OTHER));
+            assert_eq!(epoch(chosen, wanted), Ok(Some(OTHER)));
+        }
+        assert_eq!(epoch(split(), Wanted::Time(at(10))), Ok(Some(0)));
+        assert_eq!(epoch(split(), Wanted::Time(at(25))), Ok(Some(ONE)));
+        // The lost majority has returned, and has archived its log.
+        let returned = || kept(&[(0, 10, 0), (ONE, 1_000, 20)], &[(0, 11, 15, 40)]);
+        assert!(epoch(returned(), Wanted::Time(at(30))).is_err());
+        assert_eq!(epoch(returned(), Wanted::Everything), Ok(Some(ONE)));
+    }
+
+    #[test]
+    fn the_side_that_was_given_up_is_ignored_after_a_day_although_its_epoch_is_greater() {
+        let name =
+            |epoch: u32, day: u32| format!("{CLUSTER}/e{epoch}/base/{:020}-202612{day}T140000Z-1b2c3d4e.kbs", 10);
+        let place: Location = "backups".parse().expect("a place");
+        let files = [name(1_000_002, 18), name(1_000_001, 20)].map(|name| (name, 1));
+        let mut kept = BackupIndex::of(backup_location::sorted(&place, files.into()), CLUSTER, at(60));
+        assert_eq!(kept.keep_one_history(Wanted::Everything), Ok(()));
+        assert_eq!(kept.bases(Wanted::Everything).map(|archive| archive.epoch).collect::<Vec<_>>(), [1_000_001]);
     }
 
     #[test]

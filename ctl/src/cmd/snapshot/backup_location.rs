@@ -10,10 +10,15 @@ use crate::{
 };
 use anyhow::Context as _;
 use chrono::{NaiveDate, NaiveDateTime};
-use konsul_api::archive::{ArchiveFacts, SegmentFacts};
+use konsul_api::{
+    archive::{ArchiveFacts, SegmentFacts},
+    epoch::recoveries,
+};
 use nix::unistd::geteuid;
 use serde::Serialize;
 use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
     fs::{self, DirBuilder},
     io,
     os::unix::fs::{DirBuilderExt as _, MetadataExt as _, lchown},
@@ -22,6 +27,8 @@ use std::{
 
 const SUFFIX: &str = ".kbs";
 const SEGMENT_SUFFIX: &str = ".kls";
+/// Follows the id in the name of the archive that a rollback saves first.
+const BEFORE_ROLLBACK: &str = "-before-rollback";
 /// The mode of new directories: archives contain all keys.
 const MODE: u32 = 0o700;
 /// Suffix of a file with many segments. Programs that do not support bundles ignore it.
@@ -122,6 +129,11 @@ pub(super) fn name(facts: &ArchiveFacts, encrypted: bool) -> anyhow::Result<Stri
     Ok(format!("{cluster}/e{epoch}/base/{index:020}-{time}Z-{id}{SUFFIX}{encrypted}"))
 }
 
+/// Marks this name as that of an archive which a rollback saves first.
+pub(super) fn before_rollback(name: &str) -> String {
+    name.replacen(SUFFIX, &format!("{BEFORE_ROLLBACK}{SUFFIX}"), 1)
+}
+
 /// Returns the path for an archive with this name, and creates its directory. Other users get no access to it, whatever the umask is.
 pub(super) fn file(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
     let file = dir.join(name);
@@ -158,6 +170,11 @@ impl Shelved {
         milliseconds(&self.created).unwrap_or(u64::MAX)
     }
 
+    /// Returns whether a rollback has saved this archive before it replaced the state.
+    pub(super) fn is_before_rollback(&self) -> bool {
+        self.name.contains(BEFORE_ROLLBACK)
+    }
+
     /// Returns the place of the archive itself.
     pub(super) fn place(&self) -> anyhow::Result<Location> {
         self.file.parse().map_err(anyhow::Error::msg)
@@ -189,12 +206,27 @@ pub(super) fn sorted(place: &Location, files: Vec<(String, u64)>) -> (Vec<Shelve
         archives.extend(shelved(place, name.clone(), bytes));
         segments.extend(segment(place, name, bytes));
     }
+    let until = last_times(&archives, &segments);
+    // Of two take-overs, the one that has continued longer is the newer one.
+    let rank = |cluster: &str, epoch: u32| (recoveries(epoch), until.get(&(cluster.to_owned(), epoch)).copied(), epoch);
     // Sorted by log index, because the clocks of the hosts that made the archives may differ.
-    archives.sort_by(|a, b| {
-        (&a.cluster_id, b.epoch, b.index, &b.created).cmp(&(&b.cluster_id, a.epoch, a.index, &a.created))
+    archives.sort_by_cached_key(|it| {
+        (it.cluster_id.clone(), Reverse((rank(&it.cluster_id, it.epoch), it.index, it.created.clone())))
     });
-    segments.sort_by(|a, b| (&a.cluster_id, a.epoch, a.first, a.last).cmp(&(&b.cluster_id, b.epoch, b.first, b.last)));
+    segments.sort_by_cached_key(|it| (it.cluster_id.clone(), rank(&it.cluster_id, it.epoch), it.first, it.last));
     (archives, segments)
+}
+
+/// Returns the time of the newest file, by cluster and epoch.
+pub(super) fn last_times(archives: &[Shelved], segments: &[Segment]) -> BTreeMap<(String, u32), u64> {
+    let of_archives = archives.iter().map(|it| (&it.cluster_id, it.epoch, it.created_ms()));
+    let of_segments = segments.iter().map(|it| (&it.cluster_id, it.epoch, it.until_ms));
+    let mut times = BTreeMap::new();
+    for (cluster, epoch, time_ms) in of_archives.chain(of_segments) {
+        let last_ms = times.entry((cluster.clone(), epoch)).or_insert(time_ms);
+        *last_ms = time_ms.max(*last_ms);
+    }
+    times
 }
 
 pub(super) async fn segments(place: &Location, output: Output) -> anyhow::Result<Vec<Segment>> {

@@ -240,13 +240,11 @@ impl Follower<'_> {
             return Ok(Position { index: saved.index, epoch: saved.epoch, previous: String::new() });
         };
         let usable = segments.into_iter().filter(|segment| is_ours(&segment.cluster_id, segment.last));
-        let last = usable.max_by_key(|segment| (segment.epoch, segment.last));
+        let last = usable.filter(|segment| segment.epoch == newest.epoch).max_by_key(|segment| segment.last);
         let at = match last {
             // An archive that was saved while the log was not kept leaves no gap.
-            Some(last) if last.epoch >= newest.epoch => {
-                Position { index: last.last, epoch: last.epoch, previous: last.id }
-            }
-            Some(_) | None => Position { index: newest.index, epoch: newest.epoch, previous: String::new() },
+            Some(last) => Position { index: last.last, epoch: last.epoch, previous: last.id },
+            None => Position { index: newest.index, epoch: newest.epoch, previous: String::new() },
         };
         self.kept.set(at.index);
         Ok(at)

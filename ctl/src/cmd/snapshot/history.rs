@@ -43,6 +43,9 @@ struct Past {
     /// Id of the cluster, if the place contains archives of several [default: the cluster of the answering node]
     #[arg(long, value_name = "ID")]
     of_cluster: Option<String>,
+    /// The epoch to follow, if the cluster has continued separately on two sides
+    #[arg(long, value_name = "EPOCH")]
+    of_epoch: Option<u32>,
     #[command(flatten)]
     identity: Identity,
     #[command(flatten)]
@@ -115,7 +118,12 @@ fn shown(key: &[u8]) -> String {
 impl Past {
     /// Returns the keys with this prefix at a moment.
     async fn keys(&self, at: &At, prefix: &str, context: &Context) -> anyhow::Result<Then> {
-        let moment = Moment { to_time: at.at, to_index: at.at_index, of_cluster: self.of_cluster.clone() };
+        let moment = Moment {
+            to_time: at.at,
+            to_index: at.at_index,
+            of_cluster: self.of_cluster.clone(),
+            of_epoch: self.of_epoch,
+        };
         let then = moment.make(Source::of(&self.place, &self.identity, &self.konsuld), context).await?;
         context.output.note(&then.in_words());
         Then::read(then.keys(prefix, &self.konsuld)?, then.answer.archive.cluster_id)

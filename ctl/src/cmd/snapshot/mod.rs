@@ -82,7 +82,7 @@ pub(crate) enum Snapshot {
                       konsulctl snapshot rollback --cluster 8d2c9f0e-… backup.kbs\n\n\
                       Exit codes: 0 done, 1 failed: nothing was replaced, 2 wrong usage, 3 a precondition is not met: \
                       nothing was changed, 4 the archive is damaged: nothing was changed, 7 the archive was restored, \
-                      but the nodes do not hold the same state, 10 no leader"
+                      but a node does not answer or has another state, 10 no leader"
     )]
     Rollback(rollback::Rollback),
     /// Replace the state of the cluster by that of a saved file

@@ -37,6 +37,9 @@ pub(crate) struct Moment {
     /// Id of the cluster, if the place contains archives of several [default: the cluster of the answering node]
     #[arg(long, value_name = "ID")]
     pub(super) of_cluster: Option<String>,
+    /// The epoch to follow, if the cluster has continued separately on two sides
+    #[arg(long, value_name = "EPOCH")]
+    pub(super) of_epoch: Option<u32>,
 }
 
 /// The places to search for a moment, and the means to read it.
@@ -69,7 +72,7 @@ pub(super) struct RestoredState {
 
 impl Moment {
     pub(super) fn is_given(&self) -> bool {
-        self.to_time.is_some() || self.to_index.is_some()
+        self.to_time.is_some() || self.to_index.is_some() || self.of_epoch.is_some()
     }
 
     fn wanted(&self) -> Wanted {
@@ -105,10 +108,22 @@ impl Moment {
             return Err(unmet(format!("{} contains no archive{newest}{elsewhere}", source.place)));
         }
         let cluster = self.cluster(&all.0, present.as_ref(), source.is_moved)?;
-        let kept = BackupIndex::of(all, &cluster, now_ms());
+        let mut kept = BackupIndex::of(all, &cluster, now_ms());
+        if let Some(epoch) = self.of_epoch
+            && !kept.keep_epoch(epoch)
+        {
+            return Err(unmet(format!("there is no archive of epoch {epoch}; see `konsulctl snapshot list`")));
+        }
+        kept.keep_one_history(wanted).map_err(|why| unmet(format!("{why}; choose one with --of-epoch")))?;
         let present = present.filter(|present| present.cluster_id == cluster);
         let search = Search { source, wanted, kept: &kept, present: present.as_ref(), context };
-        search.run().await
+        let state = search.run().await?;
+        let newer = present.as_ref().and_then(|present| present.saved.as_ref());
+        if let Some(newer) = newer.filter(|it| wanted == Wanted::Everything && it.index > state.answer.archive.index) {
+            let (place, elsewhere) = (source.place, elsewhere(source.place, present.as_ref()));
+            context.output.note(&format!("Note: the newer backup of {} is not in {place}{elsewhere}", newer.time));
+        }
+        Ok(state)
     }
 
     fn cluster(&self, archives: &[Shelved], present: Option<&ClusterFacts>, is_moved: bool) -> anyhow::Result<String> {

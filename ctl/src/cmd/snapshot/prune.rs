@@ -12,6 +12,7 @@ use crate::{
     file,
     output::{self, Output},
 };
+use konsul_api::epoch::recoveries;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -75,12 +76,8 @@ pub(super) async fn run(prune: &Prune, context: &Context) -> anyhow::Result<Exit
 
 /// Removes the archives that no rule keeps. A dry run only reports them.
 pub(super) async fn thin_out(place: &Location, keep: Keep, dry_run: bool, output: Output) -> anyhow::Result<Vec<Fate>> {
-    let mut clusters: BTreeMap<String, Vec<Shelved>> = BTreeMap::new();
-    for archive in backup_location::archives(place, output).await? {
-        clusters.entry(archive.cluster_id.clone()).or_default().push(archive);
-    }
     let mut fates = Vec::new();
-    for of_one in clusters.into_values() {
+    for of_one in histories(backup_location::archives(place, output).await?) {
         let days: Vec<_> = of_one.iter().map(|archive| archive.day).collect();
         let kept = keep.plan(&days);
         fates.extend(of_one.into_iter().zip(kept).map(|(archive, kept)| Fate { kept, archive }));
@@ -92,6 +89,19 @@ pub(super) async fn thin_out(place: &Location, keep: Keep, dry_run: bool, output
         thin_out_log(place, &fates, output).await?;
     }
     Ok(fates)
+}
+
+/// Groups sorted archives by cluster. The other side of a split cluster is a separate group, so that neither side removes the archives of the
+/// side that an operator may choose.
+fn histories(archives: Vec<Shelved>) -> Vec<Vec<Shelved>> {
+    let mut newest_epochs = BTreeMap::new();
+    let mut groups: BTreeMap<(String, Option<u32>), Vec<Shelved>> = BTreeMap::new();
+    for archive in archives {
+        let (cluster, epoch) = (archive.cluster_id.clone(), archive.epoch);
+        let newest = *newest_epochs.entry((cluster.clone(), recoveries(epoch))).or_insert(epoch);
+        groups.entry((cluster, (epoch != newest).then_some(epoch))).or_default().push(archive);
+    }
+    groups.into_values().collect()
 }
 
 pub(super) fn in_words(fates: &[Fate], dry_run: bool) -> String {

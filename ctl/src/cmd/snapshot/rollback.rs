@@ -1,7 +1,9 @@
 //! `konsulctl snapshot rollback`: replaces the state of a running cluster by a backup, after a backup of the current state.
 
 use super::{
-    Identity, Konsuld, Location, Recipients, backup_location,
+    Identity, Konsuld, Location, Recipients,
+    backup_index::{BackupIndex, Wanted},
+    backup_location, report,
     restore::{self, How, Restore},
     save::{self, Save},
     scheduled_node::Outcome,
@@ -9,9 +11,11 @@ use super::{
 use crate::{
     cmd::{compare, precondition},
     context::Context,
+    duration::now_ms,
     exit::{Exit, Stopped, unmet},
 };
 use anyhow::anyhow;
+use konsul_api::agent::AgentMember;
 
 /// `konsulctl snapshot rollback`.
 #[derive(Debug, clap::Args)]
@@ -68,6 +72,7 @@ pub(super) async fn run(rollback: Rollback, context: &Context) -> anyhow::Result
     }
     let restored = restored?;
     context.output.step("restore", &restored, || restored.in_words(readable.name()))?;
+    name_silent_agents(context).await?;
     compare_nodes(context).await
 }
 
@@ -90,21 +95,43 @@ impl Rollback {
         }
     }
 
+    /// Returns the named archive, or else the newest one. If that may not be the intended one, the user has to name it.
     async fn archive(&self, cluster_id: &str, context: &Context) -> anyhow::Result<Location> {
         if let Some(archive) = &self.archive {
             return Ok(archive.clone());
         }
-        let archives = backup_location::archives(&self.from, context.output).await?;
-        let newest = archives.into_iter().find(|archive| archive.cluster_id == cluster_id);
-        let missing = || unmet(format!("{} contains no archive of cluster {cluster_id}; specify one", self.from));
-        newest.ok_or_else(missing)?.place()
+        let from = &self.from;
+        let mut kept = BackupIndex::of(backup_location::all(from, context.output).await?, cluster_id, now_ms());
+        let unclear = |why| unmet(format!("{why}; specify an archive of `konsulctl snapshot list {from}`"));
+        kept.keep_one_history(Wanted::Everything).map_err(unclear)?;
+        let missing = || unmet(format!("{from} contains no archive of cluster {cluster_id}; specify one"));
+        let newest = kept.bases(Wanted::Everything).next().ok_or_else(missing)?;
+        if newest.is_before_rollback() {
+            let earlier = kept.bases(Wanted::Everything).find(|archive| !archive.is_before_rollback());
+            let earlier = earlier.map(|archive| format!(", or {} for the backup before it", archive.file));
+            return Err(unmet(format!(
+                "the newest archive is the state before an earlier rollback; nothing was changed. Specify {} to undo \
+                 that rollback{}",
+                newest.file,
+                earlier.unwrap_or_default()
+            )));
+        }
+        if let Some(newer) = report::told(context).await?.on_shelf.filter(|saved| saved.index > newest.index) {
+            return Err(unmet(format!(
+                "the newest backup, of {} with index {}, is not in {from}; nothing was changed. Run this on the host \
+                 that saved it, which led at that time, or specify the older archive {}",
+                newer.time, newer.index, newest.file
+            )));
+        }
+        newest.place()
     }
 
     async fn save(&self, context: &Context) -> anyhow::Result<()> {
         if let Some(dir) = self.from.path() {
             precondition::room(dir, self.room, "--from")?;
         }
-        let save = Save::to_shelf(self.from.clone(), self.recipients.clone(), false, self.konsuld.clone());
+        let mut save = Save::to_shelf(self.from.clone(), self.recipients.clone(), false, self.konsuld.clone());
+        save.is_before_rollback = true;
         let saved = save::archive(&save, context).await.and_then(Outcome::done).map_err(|error| {
             anyhow!(
                 "the current state could not be saved, so nothing was replaced; to continue without a backup, use \
@@ -115,6 +142,26 @@ impl Rollback {
     }
 }
 
+/// Names the agents that reach no server, because their clients may still get cached responses with replaced values.
+async fn name_silent_agents(context: &Context) -> anyhow::Result<()> {
+    let hosts: Vec<AgentMember> = match context.client.get("/v1/agent/members").await {
+        Ok(hosts) => hosts,
+        Err(error) => {
+            context.output.error(&format!("it is unknown whether all agents reach a server: {error}"));
+            return Ok(());
+        }
+    };
+    let is_server = |host: &AgentMember| host.tags.get("role").is_some_and(|role| role == "consul");
+    let silent = hosts.iter().filter(|host| !is_server(host) && host.status != AgentMember::default().status);
+    let silent: Vec<&str> = silent.map(|host| host.name.as_str()).collect();
+    if silent.is_empty() {
+        return Ok(());
+    }
+    context.output.step("agents", &silent, || {
+        format!("Silent agents, which may serve earlier values until they reach a server: {}", silent.join(", "))
+    })
+}
+
 /// Compares the states of all nodes after the archive was restored.
 async fn compare_nodes(context: &Context) -> anyhow::Result<Exit> {
     const DIFFER: &str = "the archive was restored, but the nodes do not hold the same state; see \
@@ -122,5 +169,17 @@ async fn compare_nodes(context: &Context) -> anyhow::Result<Exit> {
     let partial = |why: String| Stopped::because(Exit::Partial, why);
     let answer = compare::ask(context).await.map_err(|error| partial(format!("{DIFFER}: {error:#}")))?;
     context.output.step("compare", &answer, || compare::in_words(&answer))?;
-    if compare::is_sound(&answer) { Ok(Exit::Done) } else { Err(partial(DIFFER.to_owned())) }
+    if compare::is_sound(&answer) {
+        return Ok(Exit::Done);
+    }
+    if !answer.same || answer.members.iter().any(|member| member.fenced) {
+        return Err(partial(DIFFER.to_owned()));
+    }
+    let silent = answer.members.iter().filter(|member| member.digest.is_none());
+    let silent: Vec<&str> = silent.map(|member| member.name.as_str()).collect();
+    Err(partial(format!(
+        "the archive was restored, but not confirmed by {}. A server receives the state when it returns; then run \
+         `konsulctl cluster compare`",
+        silent.join(", ")
+    )))
 }

@@ -60,6 +60,9 @@ pub(crate) struct Save {
     /// If present, fail instead of filling the disk of a node. This is what happens to old log there.
     #[arg(skip)]
     pub(super) old_log: Option<OldLog>,
+    /// Whether a rollback saves the state that it is about to replace.
+    #[arg(skip)]
+    pub(super) is_before_rollback: bool,
     #[command(flatten)]
     konsuld: Konsuld,
 }
@@ -152,7 +155,9 @@ async fn attempt(save: &Save, context: &Context) -> anyhow::Result<Outcome<Saved
     let mut draft = match (opened, &save.to) {
         (Some(draft), _) => draft,
         (None, Some(place)) => {
-            Draft::of_shelf(place, backup_location::name(&facts, encrypted)?, context.output).await?
+            let name = backup_location::name(&facts, encrypted)?;
+            let name = if save.is_before_rollback { backup_location::before_rollback(&name) } else { name };
+            Draft::of_shelf(place, name, context.output).await?
         }
         (None, None) => return Err(usage("specify a FILE, or a place with --to")),
     };

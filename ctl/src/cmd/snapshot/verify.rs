@@ -74,7 +74,7 @@ async fn attempt(verify: &Verify, context: &Context) -> anyhow::Result<Outcome<V
     let archive = place.fetch(context).await?.decrypted(&verify.identity)?;
     let verified = on_trial(&archive, verify.scratch.as_deref(), &verify.konsuld)?;
     if let Some(shelf) = &verify.newest {
-        log_on_trial(shelf, &verified.archive.cluster_id, verify, context).await?;
+        log_on_trial(shelf, &verified.archive, verify, context).await?;
     }
     if verify.report {
         let VerifyAnswer { archive: ArchiveFacts { index, bytes, .. }, took_ms, .. } = verified;
@@ -85,10 +85,16 @@ async fn attempt(verify: &Verify, context: &Context) -> anyhow::Result<Outcome<V
 }
 
 /// Checks that the log which `snapshot follow` keeps after the newest archive leads to a state.
-async fn log_on_trial(shelf: &Location, cluster: &str, verify: &Verify, context: &Context) -> anyhow::Result<()> {
+async fn log_on_trial(
+    shelf: &Location,
+    archive: &ArchiveFacts,
+    verify: &Verify,
+    context: &Context,
+) -> anyhow::Result<()> {
     let segments = backup_location::segments(shelf, context.output).await?;
-    if segments.iter().any(|segment| segment.cluster_id == cluster) {
-        let newest = Moment { of_cluster: Some(cluster.to_owned()), ..Moment::default() };
+    if segments.iter().any(|segment| segment.cluster_id == archive.cluster_id) {
+        let newest =
+            Moment { of_cluster: Some(archive.cluster_id.clone()), of_epoch: Some(archive.epoch), ..Moment::default() };
         let source = Source { has_node: false, ..Source::of(shelf, &verify.identity, &verify.konsuld) };
         let then = newest.make(source, context).await;
         let then = then.context("the log beside the archive cannot be used")?;

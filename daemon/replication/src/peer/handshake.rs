@@ -16,6 +16,7 @@ use super::stream::{Encryption, SecureError, Transport, Wire, set_options};
 use crate::metrics::{PeerMetrics, PurposeLabel};
 use crate::tls::{Certified, MemberId};
 use arc_swap::ArcSwap;
+use konsul_api::epoch::are_rivals;
 use konsul_api::sync::lock;
 use konsul_state::{DecodeError, Writer};
 use std::cmp::Ordering;
@@ -50,7 +51,7 @@ pub struct LocalIdentity {
     pub node_id: u64,
     /// Configured name, which its certificate carries too.
     pub name: String,
-    /// How often the cluster was recovered by force.
+    /// Identifies the last recovery of the cluster, see [`konsul_api::epoch`].
     pub epoch: u32,
 }
 
@@ -399,6 +400,10 @@ fn check_member(certified: Option<&Certified>, cluster_id: [u8; 16], node_id: u6
 }
 
 fn check_epoch(ours: u32, theirs: u32) -> Result<(), HandshakeError> {
+    if are_rivals(ours, theirs) {
+        let text = format!("two take-overs continue the cluster separately, in the epochs {ours} and {theirs}");
+        return Err(refusing(RefusedCode::Rival, text));
+    }
     let (newer, older, code) = match ours.cmp(&theirs) {
         Ordering::Equal => return Ok(()),
         Ordering::Greater => (ours, theirs, RefusedCode::Epoch),

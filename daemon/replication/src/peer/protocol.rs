@@ -181,6 +181,8 @@ pub enum RefusedCode {
     Retired,
     /// The server itself has an older epoch than the client.
     LeftBehind,
+    /// The two nodes continue the cluster after different take-overs. Neither is the newer one, so neither stops.
+    Rival,
     /// A code from a newer version.
     Other(u8),
 }
@@ -198,6 +200,7 @@ impl RefusedCode {
             RefusedCode::Epoch => 8,
             RefusedCode::Retired => 9,
             RefusedCode::LeftBehind => 10,
+            RefusedCode::Rival => 11,
             RefusedCode::Other(byte) => byte,
         }
     }
@@ -214,6 +217,7 @@ impl RefusedCode {
             8 => RefusedCode::Epoch,
             9 => RefusedCode::Retired,
             10 => RefusedCode::LeftBehind,
+            11 => RefusedCode::Rival,
             other => RefusedCode::Other(other),
         }
     }

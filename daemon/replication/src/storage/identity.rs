@@ -11,7 +11,7 @@ pub struct Identity {
     pub name: String,
     /// Whether this node formed the cluster. Then an empty log means that forming was interrupted, and not that a leader will send entries.
     pub former: bool,
-    /// The number of times that the cluster was recovered by force, as far as this node knows.
+    /// Identifies the last recovery of the cluster that this node knows, see [`konsul_api::epoch`].
     pub epoch: u32,
 }
 

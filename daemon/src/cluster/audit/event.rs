@@ -14,6 +14,8 @@ pub const MEMBER_DUPLICATE: &str = "member.duplicate";
 pub const AGENT_REMOVE: &str = "agent.remove";
 /// A cluster was formed. This is its first row.
 pub const CLUSTER_INIT: &str = "cluster.init";
+/// The cluster was recovered without its majority.
+pub const CLUSTER_RECOVER: &str = "cluster.recover";
 /// An operator moved the leadership.
 pub const LEADER_TRANSFER: &str = "leader.transfer";
 /// Autopilot was configured.

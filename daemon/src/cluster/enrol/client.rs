@@ -4,6 +4,7 @@ use super::message::{EnrolAnswer, EnrolRequest, Envelope, Granted, RefusalCode};
 use crate::cluster::ca::{self, CaError};
 use crate::cluster::datacenter::ToldDatacenter;
 use crate::cluster::identity::Signed;
+use crate::cluster::take_over::ToldFork;
 use crate::cluster::token::{Bound, Purpose, Signer, Token, prove, public_key};
 use crate::peer::{self, EnrolError};
 use crate::raft::SupportedVersions;
@@ -63,6 +64,7 @@ pub struct Admitted {
     /// The certificate and key, which must be stored and used from now on.
     pub material: Material,
     pub datacenter: ToldDatacenter,
+    pub fork: ToldFork,
 }
 
 /// The reason why there is no valid answer.
@@ -144,7 +146,8 @@ pub async fn ask(token: &Token, address: &str, me: &Applicant) -> Result<Answer,
 
 /// Checks the granted membership and certificate against the request and the token.
 fn check(granted: Granted, trust: &JoinTrust, me: &Applicant, address: SocketAddr) -> Result<Answer, AskError> {
-    let Granted { cluster_id, epoch, node_id, signed: Signed { chain, roots, bridges }, datacenter, .. } = granted;
+    let Granted { cluster_id, epoch, node_id, signed: Signed { chain, roots, bridges }, datacenter, fork, .. } =
+        granted;
     let other = |what| AskError::Granted { address, what };
     let leaf = chain.first().ok_or_else(|| other("no certificate"))?;
     let facts = Facts::of(leaf).map_err(|_| other("something that is not a certificate"))?;
@@ -165,5 +168,5 @@ fn check(granted: Granted, trust: &JoinTrust, me: &Applicant, address: SocketAdd
     verify_chain(leaf, &bridges, &anchors).map_err(|source| AskError::Chain { address, source })?;
     let key = rustls::pki_types::PrivateKeyDer::Pkcs8(me.key.serialize_der().into());
     let material = Material { chain, key, roots, bridges };
-    Ok(Answer::Admitted(Box::new(Admitted { cluster_id, epoch, node_id, material, datacenter })))
+    Ok(Answer::Admitted(Box::new(Admitted { cluster_id, epoch, node_id, material, datacenter, fork })))
 }

@@ -10,6 +10,7 @@
 
 use crate::cluster::datacenter::ToldDatacenter;
 use crate::cluster::identity::Signed;
+use crate::cluster::take_over::ToldFork;
 use crate::cluster::token::{Bound, PROOF_BYTES, Signer, verify_proof};
 use crate::raft::{SupportedVersions, ToldVersion};
 use konsul_state::{
@@ -91,6 +92,8 @@ pub struct Granted {
     pub contacts: Vec<String>,
     pub cluster_version: ToldVersion,
     pub datacenter: ToldDatacenter,
+    /// Sent only after a datacenter.
+    pub fork: ToldFork,
 }
 
 /// The answer to an [`EnrolRequest`].
@@ -200,11 +203,12 @@ impl EnrolAnswer {
     }
 }
 
-fields!(Granted { cluster_id, epoch, node_id, role, signed, contacts, cluster_version, datacenter });
+fields!(Granted { cluster_id, epoch, node_id, role, signed, contacts, cluster_version, datacenter, fork });
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::take_over::Fork;
     use proptest::prelude::*;
     use rustls::pki_types::CertificateDer;
 
@@ -230,6 +234,7 @@ mod tests {
             contacts: vec!["h:1".to_owned()],
             cluster_version: ToldVersion(3),
             datacenter: ToldDatacenter(None),
+            fork: ToldFork(None),
         };
         let codes =
             (1..=12).map(|byte| EnrolAnswer::Refused { code: RefusalCode::from_byte(byte), why: "no".to_owned() });
@@ -287,6 +292,16 @@ mod tests {
         let named = EnrolAnswer::Granted(Granted { datacenter, ..granted });
         assert_eq!(named.encode(), [answers()[0].encode().as_slice(), b"\x03eu1"].concat());
         assert_eq!(EnrolAnswer::decode(&named.encode()), Ok(named));
+    }
+
+    #[test]
+    fn the_fork_follows_the_datacenter() {
+        let EnrolAnswer::Granted(granted) = answers().remove(0) else { panic!("not granted") };
+        let fork = ToldFork(Some(Fork { epoch: 2, term: 4, index: 9 }));
+        let told =
+            EnrolAnswer::Granted(Granted { datacenter: ToldDatacenter(Some("eu1".to_owned())), fork, ..granted });
+        assert_eq!(told.encode(), [answers()[0].encode().as_slice(), b"\x03eu1\x02\x04\x09"].concat());
+        assert_eq!(EnrolAnswer::decode(&told.encode()), Ok(told));
     }
 
     proptest! {

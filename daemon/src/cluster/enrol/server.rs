@@ -14,6 +14,7 @@ use crate::cluster::ca::ProvenKey;
 use crate::cluster::datacenter::ToldDatacenter;
 use crate::cluster::identity::{Authority, AuthorityError, Signed};
 use crate::cluster::liveness::AgentLiveness;
+use crate::cluster::take_over::ToldFork;
 use crate::cluster::token::{Bound, Purpose, Signer, Token, TokenId, prove, public_key};
 use crate::raft::{AdmitError, Consensus, Consistency, MemberStatus, ToldVersion};
 use crate::raft_types::NodeInfo;
@@ -42,7 +43,7 @@ pub struct EnrollerParts {
     pub rate: RateConfig,
     /// The bootstrap token that this node was started with, if any. Nodes that join with it require a proof of it in the answer.
     pub token: Option<Token>,
-    /// How often the cluster was recovered by force.
+    /// The epoch of the cluster.
     pub epoch: u32,
     /// When each host with an agent was heard last.
     pub agents: AgentLiveness,
@@ -204,7 +205,9 @@ impl Enroller {
         let cluster_version = consensus.cluster_version().map_err(|error| not_now(chain(&error)))?;
         let cluster_version = ToldVersion(cluster_version);
         let datacenter = ToldDatacenter(Some(self.parts.datacenter.clone()));
-        Ok(Granted { cluster_id, epoch, node_id, role, signed, contacts, cluster_version, datacenter })
+        let fork = consensus.state().view().and_then(|view| ToldFork::of(&view, epoch));
+        let fork = fork.map_err(|error| not_now(chain(&error)))?;
+        Ok(Granted { cluster_id, epoch, node_id, role, signed, contacts, cluster_version, datacenter, fork })
     }
 
     /// Verifies that the client holds the token's secret. Returns the token as it was before this request.

@@ -14,10 +14,14 @@ use crate::http::routes::catalog::query::{newest_index, of_everything};
 use crate::http::routes::cluster::describe;
 use crate::http::routes::kv::changes;
 use crate::http::validity::Validity;
+use crate::leader::Report;
 use crate::problems::{Certificates, Facts, PROBLEMS_MAX, answer};
+use crate::raft::Consensus;
 use crate::watch::Topic;
+use konsul_api::cluster::{ClusterStatus, MemberState};
 use konsul_api::problems::Problems;
 use konsul_state::{Index, StateError, View};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster(
@@ -52,6 +56,7 @@ async fn problems(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let (status, disks, datacenters) =
         tokio::join!(Box::pin(describe(context)), Box::pin(member_disks.reports()), datacenters);
     let facts = Facts {
+        learners: Box::pin(silent_learners(&context.cluster.consensus, &status)).await,
         status,
         disks,
         full_state: member_disks.full_state(),
@@ -75,6 +80,20 @@ async fn problems(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         found.validity.put(response.headers_mut());
     }
     Ok(if found.is_shortened { headers::shortened(response) } else { response })
+}
+
+/// Returns the ids of the silent members that are meant to stay learners, as the leader reports them.
+async fn silent_learners(consensus: &Consensus, status: &ClusterStatus) -> BTreeSet<u64> {
+    let silent = status.members.iter().filter(|member| !member.voter && member.state == Some(MemberState::Down));
+    let mut ids: BTreeSet<u64> = silent.map(|member| member.id).collect();
+    // Without a report, it is not claimed that a vote is missing.
+    if !ids.is_empty()
+        && status.leader.is_some()
+        && let Some(Ok(report)) = consensus.membership().report().await.map(|report| Report::decode(&report))
+    {
+        ids.retain(|id| report.servers.iter().any(|server| server.id == *id && server.stays_learner));
+    }
+    ids
 }
 
 fn find(view: &View, guard: &Guard, facts: &Facts) -> Result<Found, StateError> {

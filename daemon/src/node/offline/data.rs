@@ -1,13 +1,19 @@
 //! Inspects the data of a stopped node, and makes it the only voter of its cluster.
 
 use super::owner::work_as_owner;
-use super::{DAMAGED, FAILED, Found, PRECONDITION, failed, look, open_storage, rejoin, rename, restore, survey, tell};
+use super::{
+    DAMAGED, FAILED, Found, PRECONDITION, epoch_after, failed, look, open_storage, rejoin, rename, restore, survey,
+    tell,
+};
 use crate::backup;
+use crate::clock::Clock;
+use crate::cluster::take_over::{Fork, FormerMember, TakeOver};
 use crate::config::{Args, Config, Loaded, OfflineData};
 use crate::durable;
 use crate::raft_types::{LogId, NodeInfo};
 use crate::storage::{self, Identity, OfflineNode};
 use crate::telemetry::chain;
+use konsul_api::epoch::recoveries;
 use konsul_api::recover::{LogPosition, RecoverAnswer, StoppedNode};
 use std::fs::{self, File};
 use std::io;
@@ -98,8 +104,11 @@ fn recover(config: &Config, node_id: u64, last: LogPosition) -> Found<RecoverAns
             "node {node_id} is not one of the last members in its own data: choose another survivor"
         )));
     };
-    let epoch = identity.epoch + 1;
-    let backup = back_up(dir, epoch)?;
+    let former = FormerMember::all_except(&identity.name, &backup::members(&left.membership));
+    let take_over = take_over(dir, Fork { epoch: identity.epoch, term: last.term, index: last.index }, former)?;
+    let epoch = take_over.epoch;
+    let backup = back_up(dir, recoveries(epoch))?;
+    take_over.store(dir).map_err(|error| (FAILED, format!("{}; nothing was changed", chain(&error))))?;
     let entry = surgery(config, Identity { epoch, former: false, ..identity.clone() }, info)
         .map_err(|why| (FAILED, format!("{why}; a copy of the previous data is in {}", backup.display())))?;
     Ok(RecoverAnswer {
@@ -112,14 +121,25 @@ fn recover(config: &Config, node_id: u64, last: LogPosition) -> Found<RecoverAns
     })
 }
 
-/// Copies the data into a subdirectory and flushes it, before anything changes.
-fn back_up(dir: &Path, epoch: u32) -> Found<PathBuf> {
+/// Describes the recovery of a node whose log ends here. A recovery that was interrupted after it changed the epoch is continued, because
+/// a further epoch would look newer than that of another host which has taken over meanwhile.
+fn take_over(dir: &Path, fork: Fork, former: Vec<FormerMember>) -> Found<TakeOver> {
+    let is_interrupted = |it: &TakeOver| (it.epoch, it.fork.term, it.fork.index) == (fork.epoch, fork.term, fork.index);
+    // The file of an earlier recovery is replaced, so it need not be readable.
+    if let Some(interrupted) = TakeOver::load(dir).ok().flatten().filter(is_interrupted) {
+        return Ok(interrupted);
+    }
+    Ok(TakeOver { epoch: epoch_after(fork.epoch)?, time_ms: Clock::start().wall().as_millis(), fork, former })
+}
+
+/// Copies the data into a subdirectory and flushes it, before anything changes. `number`: counts the recoveries, including this one.
+fn back_up(dir: &Path, number: u32) -> Found<PathBuf> {
     // An interrupted recovery has left its copy. The node may have run since, so that one is neither used nor replaced.
-    let mut to = dir.join(format!("before-recovery-e{epoch}"));
+    let mut to = dir.join(format!("before-recovery-e{number}"));
     let mut attempt = 1;
     while to.exists() {
         attempt += 1;
-        to = dir.join(format!("before-recovery-e{epoch}-{attempt}"));
+        to = dir.join(format!("before-recovery-e{number}-{attempt}"));
     }
     // An interrupted copy must not look like a complete one.
     let part = to.with_extension("part");

@@ -6,6 +6,7 @@
 
 mod archive;
 mod data;
+mod discarded;
 mod manual;
 mod owner;
 mod rejoin;
@@ -19,6 +20,7 @@ use crate::metrics::Metrics;
 use crate::storage::{self, LookError, OfflineNode, OpenError, Storage};
 use crate::telemetry::{self, chain};
 use crate::watch::Watches;
+use konsul_api::epoch;
 use serde::Serialize;
 use std::error::Error;
 use std::io::{self, Write as _};
@@ -73,6 +75,12 @@ fn look(dir: &Path) -> Found<OfflineNode> {
         };
         (code, chain(&error))
     })
+}
+
+/// Returns the epoch for a recovery that continues this one.
+fn epoch_after(before: u32) -> Found<u32> {
+    let why = || (PRECONDITION, format!("no epoch follows {before}; restore a backup into a new cluster"));
+    epoch::after(before, rand::random()).ok_or_else(why)
 }
 
 /// Opens the storage of the configured node, to change it.

@@ -4,11 +4,11 @@
 //! key, as after a crash during a join.
 
 use super::owner::work_as_owner;
-use super::{FAILED, Found, PRECONDITION, look, network_runtime};
+use super::{FAILED, Found, PRECONDITION, discarded, look, network_runtime};
 use crate::clock::Clock;
 use crate::cluster::FoundingPromise;
 use crate::cluster::discovery::Discovery;
-use crate::cluster::entry::{self, JoinParameters, Newcomer};
+use crate::cluster::entry::{self, Entry, JoinParameters, Newcomer};
 use crate::cluster::entry_requests::{self, EnterError};
 use crate::cluster::local;
 use crate::cluster::token::{Purpose, Token};
@@ -53,20 +53,22 @@ pub(super) fn rejoin(config: Config) -> Found<RejoinAnswer> {
     work_as_owner(dir, Some(&config.storage.state_dir))?;
     // After an earlier attempt, the data may be set aside already.
     let is_joining = storage::member_identity(dir).is_none() && matches!(rejoin::token(dir), Ok(Some(_)));
-    if !is_joining {
-        // Also shows that the node does not run.
-        look(dir)?;
-    }
+    // Also shows that the node does not run.
+    let left = if is_joining { None } else { Some(look(dir)?) };
     let _port = port.map_err(|error| {
         refused(&format!("listen on {listen}: {error}; run `systemctl stop konsul.service 'konsul-*.socket'` first"))
     })?;
-    ask_for_admission(&config, &Newcomer { listen, data_dir: admission_dir(dir), ..me }, &token)?;
+    let entry = ask_for_admission(&config, &Newcomer { listen, data_dir: admission_dir(dir), ..me }, &token)?;
+    let discarded = match &left {
+        Some(left) => discarded::keep(&config, left, &entry.identity, entry.fork),
+        None => discarded::unknown(format!("an earlier run has listed any in {}/discarded-writes-*", dir.display())),
+    };
     let written = keep_token(dir, &token)
         .and_then(|()| storage::set_aside_later(dir, WHY))
         // Last, because the node does not start before.
         .and_then(|()| storage::return_from_behind(dir));
     written.map_err(|error| (FAILED, chain(&error)))?;
-    Ok(RejoinAnswer { name: config.node.name.clone(), data_dir: dir.display().to_string() })
+    Ok(RejoinAnswer { name: config.node.name.clone(), data_dir: dir.display().to_string(), discarded })
 }
 
 /// Returns whether this contact point is the port of this node. Names are resolved without a thread, because the user is switched later.
@@ -75,7 +77,7 @@ fn is_own(contact: &str, listen: SocketAddr) -> bool {
 }
 
 /// Returns when another host has accepted the token. A final refusal is returned at once.
-fn ask_for_admission(config: &Config, me: &Newcomer, token: &Token) -> Found<()> {
+fn ask_for_admission(config: &Config, me: &Newcomer, token: &Token) -> Found<Entry> {
     let clock = Clock::start();
     let metrics = Metrics::new(&config.node.name, &config.http.datacenter);
     let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());
@@ -83,7 +85,7 @@ fn ask_for_admission(config: &Config, me: &Newcomer, token: &Token) -> Found<()>
     let promise = FoundingPromise::new(clock);
     let way = JoinParameters { token, via: &[], discovery: &discovery, lobby: &lobby, promise: &promise, wished: true };
     match network_runtime()?.block_on(Box::pin(entry::by_token(me, way, || clock.wall().as_millis()))) {
-        Ok(_entry) => Ok(()),
+        Ok(entry) => Ok(entry),
         Err(EnterError::Refused { why } | EnterError::Unreachable { why }) => Err(refused(&why)),
         Err(error @ (EnterError::Failed { .. } | EnterError::Busy { .. } | EnterError::Stopping)) => {
             Err((FAILED, format!("{error}; the data of this node is unchanged")))

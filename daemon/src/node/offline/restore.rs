@@ -4,10 +4,11 @@
 
 use super::archive::{of, open};
 use super::owner::work_as_owner;
-use super::{FAILED, Found, PRECONDITION, failed, open_storage};
-use crate::backup::{EphemeralKeys, ForwardError, Forwarded, carry_forward, leap};
+use super::{FAILED, Found, PRECONDITION, epoch_after, failed, open_storage};
+use crate::backup::{EphemeralKeys, ForwardError, Forwarded, Header, carry_forward, leap};
 use crate::clock::Clock;
 use crate::cluster::audit::{event, origin};
+use crate::cluster::take_over::{Fork, FormerMember, TakeOver};
 use crate::config::Config;
 use crate::durable;
 use crate::raft_types::NodeInfo;
@@ -50,8 +51,8 @@ pub(super) fn restore(config: &Config, path: &Path) -> Found<OfflineRestoreAnswe
     let first = leap(header.last.index);
     let tokens = tokens_of(restored.store()).map_err(|error| failed("count access tokens".to_owned(), &error))?;
     let keys = keys_of(restored.store()).map_err(|error| failed("count keys".to_owned(), &error))?;
-    let epoch = header.epoch + 1;
     let name = config.node.name.clone();
+    let epoch = begin_epoch(data_dir, header, &name)?;
     let (what, from) =
         (format!("{keys} keys of archive {}, into an empty host", archive.facts().id), origin("", &name));
     let row = AuditEvent {
@@ -85,6 +86,18 @@ pub(super) fn restore(config: &Config, path: &Path) -> Found<OfflineRestoreAnswe
     })?;
     let cluster_id = uuid::Uuid::from_bytes(header.cluster_id).to_string();
     Ok(OfflineRestoreAnswer { archive: archive.facts(), cluster_id, epoch, name, node_id, index: last.get(), tokens })
+}
+
+/// Describes the restore as a recovery, so that the node notices if the other members still run. Returns the new epoch.
+fn begin_epoch(data_dir: &Path, header: &Header, name: &str) -> Found<u32> {
+    let take_over = TakeOver {
+        epoch: epoch_after(header.epoch)?,
+        time_ms: Clock::start().wall().as_millis(),
+        fork: Fork { epoch: header.epoch, term: header.last.committed_leader_id().term, index: header.last.index },
+        former: FormerMember::all_except(name, &header.members),
+    };
+    take_over.store(data_dir).map_err(|error| (FAILED, chain(&error)))?;
+    Ok(take_over.epoch)
 }
 
 /// Returns the number of keys to restore.

@@ -1,6 +1,4 @@
 //! Asks the other members before a recovery, in the name of this node, whether it runs or not.
-//!
-//! The handshake between members has all the facts: the epoch of the other node, and the end of its log.
 
 use super::owner::work_as_owner;
 use super::{FAILED, Found, PRECONDITION, failed, network_runtime};
@@ -9,20 +7,16 @@ use crate::cluster::identity::IdentityFiles;
 use crate::config::Config;
 use crate::metrics::PeerMetrics;
 use crate::node::build;
-use crate::peer::{CallError, ConnectError, HandshakeError, LocalIdentity, NotSentReason, Pool, RefusedCode};
-use crate::raft::reach_at;
+use crate::node::member_reply::ask;
+use crate::peer::{LocalIdentity, Pool};
 use crate::storage::{self, Identity};
 use crate::telemetry::chain;
 use futures_util::future::join_all;
 use konsul_api::archive::ArchivedMember;
-use konsul_api::error::innermost;
-use konsul_api::recover::{AskedMember, LogPosition, MemberReply, Survey};
+use konsul_api::recover::{AskedMember, MemberReply, Survey};
 use std::io;
 use std::path::Path;
-use std::time::Duration;
 
-/// Time limit for a member whose host accepts the connection. A host that is off costs one second.
-const ANSWER: Duration = Duration::from_secs(6);
 /// The places of a sealing key that systemd passes to the service, but not to this process.
 const CREDENTIALS: [&str; 3] = [
     "/etc/credstore/sealing-key",
@@ -75,44 +69,4 @@ fn has_sealing_key(config: &Config) -> Found<bool> {
     }
     let keys = sealing_keys(&config.storage.data_dir, None);
     Ok(keys.map_err(|error| failed("look for the sealing key".to_owned(), &error))?.newest().is_some())
-}
-
-async fn ask(pool: &Pool, address: &str) -> MemberReply {
-    let disk = match reach_at(pool, address, ANSWER).await {
-        Ok(peer) => peer.greeting.disk,
-        Err(error) => return reply_in(&error),
-    };
-    let Some(disk) = disk else { return MemberReply::Silent("it does not report the end of its log".to_owned()) };
-    let term = disk.last.map_or(0, |last| last.committed_leader_id().term);
-    MemberReply::Runs(LogPosition { term, index: disk.last.map_or(0, |last| last.index) })
-}
-
-/// Returns what a failed request shows about the member.
-fn reply_in(error: &CallError) -> MemberReply {
-    let why = innermost(error);
-    let CallError::NotSent { reason: NotSentReason::Connect(cause), .. } = error else {
-        return MemberReply::Silent(why);
-    };
-    match cause.as_ref() {
-        ConnectError::Handshake { source: HandshakeError::Refused { code, .. }, .. } => match code {
-            RefusedCode::Epoch => MemberReply::NewerEpoch,
-            RefusedCode::LeftBehind => MemberReply::OlderEpoch,
-            RefusedCode::Retired => MemberReply::Removed,
-            _not_this_member => MemberReply::Silent(why),
-        },
-        ConnectError::Connect { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused => {
-            MemberReply::Silent(why)
-        }
-        ConnectError::Connect { .. }
-        | ConnectError::ConnectTimedOut { .. }
-        | ConnectError::Lookup { .. }
-        | ConnectError::NoAddress { .. } => MemberReply::Unreachable(why),
-        ConnectError::Handshake { .. }
-        | ConnectError::HandshakeTimedOut { .. }
-        | ConnectError::Tls { .. }
-        | ConnectError::PutBack { .. }
-        | ConnectError::Yourself { .. }
-        | ConnectError::NotMember
-        | ConnectError::Stopping => MemberReply::Silent(why),
-    }
 }

@@ -1,0 +1,45 @@
+//! Epochs identify the recoveries of a cluster without its majority.
+//!
+//! A cluster begins in epoch 0. Each recovery starts a new one: the number of recoveries in millions, plus six random digits. So an epoch is
+//! greater than the one that it continues, and two hosts that take over the same cluster get different epochs. Versions before 0.4.0 only
+//! add 1, and compare epochs as numbers.
+
+/// The number of epochs that one recovery chooses from.
+const CHOICES: u32 = 1_000_000;
+
+/// Returns how often the cluster was recovered up to this epoch.
+pub fn recoveries(epoch: u32) -> u32 {
+    if epoch < CHOICES { epoch } else { epoch / CHOICES }
+}
+
+/// Returns the epoch of a recovery that continues this one. `None`: the cluster was recovered too often, more than 4,000 times.
+pub fn after(epoch: u32, random: u32) -> Option<u32> {
+    (recoveries(epoch) + 1).checked_mul(CHOICES)?.checked_add(random % CHOICES)
+}
+
+/// Returns whether both epochs continue the cluster, and neither is the newer one.
+pub fn are_rivals(one: u32, other: u32) -> bool {
+    one != other && recoveries(one) == recoveries(other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_epoch_rises_and_counts_the_recoveries() {
+        let table = [(0, 7, 1_000_007, 1), (1_999_999, 0, 2_000_000, 2), (2, u32::MAX, 3_967_295, 3)];
+        for (before, random, epoch, count) in table {
+            assert_eq!((after(before, random), recoveries(epoch)), (Some(epoch), count));
+            assert!(epoch > before && !are_rivals(before, epoch));
+        }
+        assert_eq!(after(u32::MAX, 0), None);
+    }
+
+    #[test]
+    fn two_recoveries_of_one_epoch_are_rivals() {
+        assert!(are_rivals(1_000_007, 1_500_000));
+        assert!(are_rivals(1_000_007, 1), "the other host runs an earlier version");
+        assert!(!are_rivals(1_000_007, 1_000_007));
+    }
+}

@@ -1,0 +1,52 @@
+//! Asks a node for its epoch and the end of its log. The handshake between members has both.
+
+use crate::peer::{CallError, ConnectError, HandshakeError, NotSentReason, Pool, RefusedCode};
+use crate::raft::reach_at;
+use konsul_api::error::innermost;
+use konsul_api::recover::{LogPosition, MemberReply};
+use std::io;
+use std::time::Duration;
+
+/// Time limit for a member whose host accepts the connection. A host that is off costs one second.
+const ANSWER: Duration = Duration::from_secs(6);
+
+/// Returns the reply of the node at this address.
+pub(super) async fn ask(pool: &Pool, address: &str) -> MemberReply {
+    let disk = match reach_at(pool, address, ANSWER).await {
+        Ok(peer) => peer.greeting.disk,
+        Err(error) => return reply_in(&error),
+    };
+    let Some(disk) = disk else { return MemberReply::Silent("it does not report the end of its log".to_owned()) };
+    let term = disk.last.map_or(0, |last| last.committed_leader_id().term);
+    MemberReply::Runs(LogPosition { term, index: disk.last.map_or(0, |last| last.index) })
+}
+
+/// Returns what a failed request shows about the member.
+fn reply_in(error: &CallError) -> MemberReply {
+    let why = innermost(error);
+    let CallError::NotSent { reason: NotSentReason::Connect(cause), .. } = error else {
+        return MemberReply::Silent(why);
+    };
+    match cause.as_ref() {
+        ConnectError::Handshake { source: HandshakeError::Refused { code, .. }, .. } => match code {
+            RefusedCode::Epoch | RefusedCode::Rival => MemberReply::NewerEpoch,
+            RefusedCode::LeftBehind => MemberReply::OlderEpoch,
+            RefusedCode::Retired => MemberReply::Removed,
+            _not_this_member => MemberReply::Silent(why),
+        },
+        ConnectError::Connect { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused => {
+            MemberReply::Silent(why)
+        }
+        ConnectError::Connect { .. }
+        | ConnectError::ConnectTimedOut { .. }
+        | ConnectError::Lookup { .. }
+        | ConnectError::NoAddress { .. } => MemberReply::Unreachable(why),
+        ConnectError::Handshake { .. }
+        | ConnectError::HandshakeTimedOut { .. }
+        | ConnectError::Tls { .. }
+        | ConnectError::PutBack { .. }
+        | ConnectError::Yourself { .. }
+        | ConnectError::NotMember
+        | ConnectError::Stopping => MemberReply::Silent(why),
+    }
+}

@@ -1,0 +1,221 @@
+//! Lists the writes that a node has in its log, and that the cluster which it joins again does not have.
+//!
+//! The file has one JSON object per line, in the order of the log. The log contains requests, not outcomes: a conditional write may have
+//! failed, and the last writes may never have been acknowledged.
+
+use super::{network_runtime, open_storage};
+use crate::cluster::take_over::{Fork, ToldFork};
+use crate::config::Config;
+use crate::durable;
+use crate::raft_types::{Entry, EntryPayload, LogId};
+use crate::storage::{Identity, LogStore, OfflineNode};
+use crate::telemetry::chain;
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use konsul_api::epoch::recoveries;
+use konsul_api::recover::DiscardedWrites;
+use konsul_api::time::rfc3339;
+use konsul_state::{Command, DecodeError, KvWrite, LockWrite, TxnOp, command_of, times_of};
+use serde_json::{Value, json};
+use std::fs::OpenOptions;
+use std::io::{self, BufWriter, Write as _};
+use std::ops::Range;
+use std::path::Path;
+
+/// Bytes of the log that are read at once.
+const READ_BYTES_MAX: usize = 4 << 20;
+
+/// Writes the file, if there are such writes. `left`: the data of this node. `joined`: its new identity. A failure does not keep the node
+/// from joining, because its data is kept.
+pub(super) fn keep(config: &Config, left: &OfflineNode, joined: &Identity, told: ToldFork) -> DiscardedWrites {
+    let Some(before) = &left.identity else { return unknown("its log cannot be read".to_owned()) };
+    let fork = match fork_of(before, joined, told) {
+        Ok(Some(fork)) if left.last.is_some_and(|last| is_after(last, fork)) => fork,
+        Ok(_) => return DiscardedWrites::default(),
+        Err(why) => return unknown(why.to_owned()),
+    };
+    let next = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
+    let indexes = next(left.purged)..next(left.last);
+    let incomplete = (indexes.start > fork.index + 1)
+        .then(|| format!("its log begins at index {}, and earlier writes are only in its snapshot", indexes.start));
+    let path = config.storage.data_dir.join(format!("discarded-writes-e{}.jsonl", before.epoch));
+    match list(config, indexes, fork, &path) {
+        Ok(count) => DiscardedWrites { count, file: (count > 0).then(|| path.display().to_string()), incomplete },
+        Err(error) => unknown(format!("list them in {}: {}", path.display(), chain(&error))),
+    }
+}
+
+pub(super) fn unknown(why: String) -> DiscardedWrites {
+    DiscardedWrites { incomplete: Some(why), ..DiscardedWrites::default() }
+}
+
+/// Returns where the log of this node and that of the cluster part; `None`: they do not. The error is the reason why that is unknown.
+fn fork_of(before: &Identity, joined: &Identity, ToldFork(told): ToldFork) -> Result<Option<Fork>, &'static str> {
+    if before.cluster_id != joined.cluster_id {
+        return Err("it joins another cluster");
+    }
+    if before.epoch == joined.epoch {
+        return Ok(None);
+    }
+    let fork = told.ok_or("the cluster has no record of its recovery")?;
+    // After a take-over of its own, this node has a later epoch.
+    if before.epoch == fork.epoch || recoveries(before.epoch) > recoveries(fork.epoch) {
+        return Ok(Some(fork));
+    }
+    Err("the cluster was recovered more than once without it")
+}
+
+/// The survivor may have had entries that a later leader has replaced here, so the index alone does not decide.
+fn is_after(id: LogId, fork: Fork) -> bool {
+    id.index > fork.index || id.committed_leader_id().term > fork.term
+}
+
+/// Writes the file, and returns the number of its lines. Without a line, there is no file.
+fn list(config: &Config, indexes: Range<u64>, fork: Fork, path: &Path) -> io::Result<u64> {
+    let runtime = network_runtime().map_err(|(_, why)| io::Error::other(why))?;
+    let storage = open_storage(config).map_err(io::Error::other)?;
+    let part = path.with_extension("part");
+    let written = write_lines(&storage.log, indexes, fork, &part);
+    match written {
+        Ok(1..) => durable::rename(&part, path),
+        Ok(0) | Err(_) => durable::remove(&part).map(drop),
+    }
+    .map_err(io::Error::other)?;
+    runtime.block_on(storage.close())?;
+    written
+}
+
+fn write_lines(log: &LogStore, mut indexes: Range<u64>, fork: Fork, path: &Path) -> io::Result<u64> {
+    let mut file = BufWriter::new(OpenOptions::new().write(true).create(true).truncate(true).open(path)?);
+    let mut count = 0;
+    while !indexes.is_empty() {
+        let entries = log.entries(indexes.start, indexes.end, READ_BYTES_MAX)?.unwrap_or_default();
+        let last = entries.last().ok_or_else(|| io::Error::other(format!("the log lacks entry {}", indexes.start)))?;
+        indexes.start = last.log_id.index + 1;
+        for entry in entries.iter().filter(|entry| is_after(entry.log_id, fork)) {
+            for line in lines(entry).map_err(io::Error::other)? {
+                writeln!(file, "{line}")?;
+                count += 1;
+            }
+        }
+    }
+    file.into_inner()?.sync_all()?;
+    Ok(count)
+}
+
+fn lines(entry: &Entry) -> Result<Vec<Value>, DecodeError> {
+    let EntryPayload::Normal(proposal) = &entry.payload else { return Ok(Vec::new()) };
+    let mut lines = writes(command_of(&proposal.0)?, false)?;
+    for line in &mut lines {
+        line["index"] = json!(entry.log_id.index);
+        line["time"] = json!(times_of(&proposal.0).map(|times| rfc3339(times.wall_ms)));
+    }
+    Ok(lines)
+}
+
+/// Describes the writes of clients in a command. Nodes also write, for example the results of checks.
+fn writes(command: &[u8], is_of_client: bool) -> Result<Vec<Value>, DecodeError> {
+    let other = |op: &str| if is_of_client { vec![json!({ "op": op })] } else { Vec::new() };
+    Ok(match Command::decode(command)? {
+        Command::Group(members) => {
+            members.into_iter().map(|member| writes(member, false)).collect::<Result<Vec<_>, _>>()?.concat()
+        }
+        Command::RightsChecked { command, .. } => writes(command, true)?,
+        Command::Kv(write) => vec![of_key(write)],
+        Command::Batch(batch) => batch.ops.into_iter().map(of_key).collect(),
+        Command::Txn(ops) => ops.iter().filter_map(of_txn).collect(),
+        Command::Lock(lock) => vec![of_lock(&lock)],
+        Command::Session(_) => other("session"),
+        Command::Catalog(_) => other("catalog"),
+        Command::Acl(_) => other("acl"),
+        Command::PreparedQuery(_) => other("query"),
+        Command::Event(_) => other("event"),
+        _of_the_cluster => other("cluster"),
+    })
+}
+
+fn of_txn(op: &TxnOp<'_>) -> Option<Value> {
+    match op {
+        TxnOp::Write(write) => Some(of_key(*write)),
+        TxnOp::Lock(lock) => Some(of_lock(lock)),
+        TxnOp::Catalog(_) => Some(json!({ "op": "catalog" })),
+        TxnOp::Get { .. }
+        | TxnOp::GetTree { .. }
+        | TxnOp::CheckIndex { .. }
+        | TxnOp::CheckNotExists { .. }
+        | TxnOp::CheckSession { .. } => None,
+    }
+}
+
+fn of_key(write: KvWrite<'_>) -> Value {
+    match write {
+        KvWrite::Set { key, value, flags } => with_value(line("set", key), value, flags),
+        KvWrite::Cas { key, value, flags, .. } => with_value(line("cas", key), value, flags),
+        KvWrite::Delete { key } => line("delete", key),
+        KvWrite::DeleteCas { key, .. } => line("delete-cas", key),
+        KvWrite::DeleteTree { prefix } => line("delete-tree", prefix),
+    }
+}
+
+fn of_lock(lock: &LockWrite<'_>) -> Value {
+    with_value(line(if lock.acquire { "lock" } else { "unlock" }, lock.key), lock.value, lock.flags)
+}
+
+/// Keys, values and flags have the fields of `konsulctl kv export`.
+fn line(op: &str, key: &[u8]) -> Value {
+    match std::str::from_utf8(key) {
+        Ok(key) => json!({ "op": op, "key": key }),
+        Err(_) => json!({ "op": op, "key_base64": STANDARD.encode(key) }),
+    }
+}
+
+fn with_value(mut line: Value, value: &[u8], flags: u64) -> Value {
+    line["value"] = json!(STANDARD.encode(value));
+    line["flags"] = json!(flags);
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use konsul_state::{CatalogWrite, Registration};
+
+    fn encoded(command: &Command<'_>) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        command.encode(&mut bytes);
+        bytes
+    }
+
+    #[test]
+    fn each_write_of_a_client_has_a_line_and_those_of_nodes_have_none() {
+        let set = encoded(&Command::Kv(KvWrite::Set { key: b"a", value: b"v", flags: 7 }));
+        let txn =
+            encoded(&Command::Txn(vec![TxnOp::Get { key: b"a" }, TxnOp::Write(KvWrite::Delete { key: b"\xff" })]));
+        let of_node = encoded(&Command::Catalog(CatalogWrite::Register(Registration::default())));
+        let of_client = encoded(&Command::RightsChecked { known: 0, by: None, command: &of_node });
+        let group = encoded(&Command::Group(vec![&set, &of_node, &txn, &of_client]));
+        let expected = [
+            json!({ "op": "set", "key": "a", "value": "dg==", "flags": 7 }),
+            json!({ "op": "delete", "key_base64": "/w==" }),
+            json!({ "op": "catalog" }),
+        ];
+        assert_eq!(writes(&group, false).unwrap(), expected);
+    }
+
+    #[test]
+    fn the_fork_applies_to_the_epoch_that_it_ended_and_to_rivals() {
+        let identity = |epoch| Identity { cluster_id: [7; 16], node_id: 1, name: String::new(), former: false, epoch };
+        let fork = Fork { epoch: 1_000_001, term: 3, index: 9 };
+        let found = |epoch, told| fork_of(&identity(epoch), &identity(2_000_002), ToldFork(told)).ok();
+        let table = [
+            (2_000_002, Some(None)),
+            (1_000_001, Some(Some(fork))),
+            (2_000_007, Some(Some(fork))),
+            (1_000_007, None),
+            (0, None),
+        ];
+        for (epoch, expected) in table {
+            assert_eq!(found(epoch, Some(fork)), expected, "{epoch}");
+        }
+        assert_eq!(found(1_000_001, None), None);
+    }
+}

@@ -1,0 +1,24 @@
+//! Former members that continue the cluster separately, as the leader has recorded them after a recovery.
+
+use crate::cluster::take_over::TakeOver;
+use konsul_api::problems::{Explanation, Problem, ProblemKind, Severity};
+use konsul_state::{StateError, View};
+
+/// Returns one problem for all of them.
+pub(super) fn find(view: &View) -> Result<Option<Problem>, StateError> {
+    let Some((TakeOver { mut former, epoch, .. }, _)) = TakeOver::read(view)? else { return Ok(None) };
+    former.retain(|member| member.separate_since_ms.is_some());
+    let Some(since_ms) = former.iter().filter_map(|member| member.separate_since_ms).min() else { return Ok(None) };
+    let hosts: Vec<String> = former.into_iter().map(|member| member.name).collect();
+    let text = format!("the cluster also continues on {}: both sides may accept writes", hosts.join(", "));
+    let explanation = Explanation {
+        cause: format!("this side has epoch {epoch} since its take-over, and the other side runs in another epoch"),
+        next:
+            "send all clients to one side, and create a token there; on each server of the other side: sudo konsulctl \
+               recover rejoin --allow-lost-writes -"
+                .to_owned(),
+        ..Explanation::default()
+    };
+    let problem = Problem::new("split".to_owned(), ProblemKind::Quorum, Severity::Critical, text);
+    Ok(Some(Problem { hosts, since: Some(since_ms), explanation, ..problem }))
+}
