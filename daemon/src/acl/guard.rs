@@ -144,6 +144,12 @@ impl Guard {
         self.0.as_ref().is_none_or(|judging| judging.holder.rights.allows(resource, name, level))
     }
 
+    /// Returns whether the client may write at least one resource of this kind, without recording a missing permission.
+    pub fn allows_writing_any(&self, resource: Resource) -> bool {
+        let grants = |rule: &Rule| rule.resource == resource && rule.level == Level::Write;
+        self.0.as_ref().is_none_or(|judging| judging.holder.rights.rules().iter().any(grants))
+    }
+
     /// Like `require`, but for access control itself, and also enforced in watch mode. Otherwise any client could give itself rights there,
     /// and keep them later.
     pub fn require_strictly(&self, level: Level) -> Result<(), Denied> {
@@ -260,6 +266,12 @@ impl Guard {
     /// Returns whether the client may see this check in a list.
     pub fn shows_check(&self, check: &Check<'_>) -> bool {
         self.shows_node(check.node) && (check.service_id.is_empty() || self.shows_service(check.service_name))
+    }
+
+    /// Like `shows_check`, but the check of a service needs no permission for its host. As in Consul, this applies to the checks on the
+    /// client's own host, and to those that it has just written.
+    pub fn shows_own_check(&self, check: &Check<'_>) -> bool {
+        if check.service_id.is_empty() { self.shows_node(check.node) } else { self.shows_service(check.service_name) }
     }
 
     /// Returns whether the client may see sessions of this host in a list.

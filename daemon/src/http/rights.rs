@@ -188,8 +188,8 @@ impl Context {
         ApiError::forbidden(format!("Permission denied: only administrators of a server may {what}; {how}{or}"))
     }
 
-    /// Returns whether the object that a client wants to delete exists. If this node does not find it, looks again in a state with every
-    /// acknowledged change. So deleting a missing object adds no entry to the log.
+    /// Returns whether a request has something to change, such as an object to delete. If this node does not find it, looks again in a state
+    /// with every acknowledged change. So a request without an effect adds no entry to the log.
     pub(crate) async fn is_there(
         &self,
         request: &ApiRequest<'_>,
@@ -199,7 +199,7 @@ impl Context {
             return Ok(true);
         }
         let view = self.view(Consistency::Leader).await?;
-        // An unknown token is refused even if there is nothing to delete.
+        // An unknown token is refused even if the request has no effect.
         self.cluster.access.guard(request.asker, &view)?;
         Ok(finds(&view)?)
     }

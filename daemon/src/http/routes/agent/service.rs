@@ -58,12 +58,7 @@ pub(super) async fn checks(context: AgentContext<'_>, request: &ApiRequest<'_>) 
         (row.value.id.to_owned(), element)
     };
     let elements = move |own: &OwnRows, guard: &Guard| {
-        // As in Consul, an application needs no right to its host to read the checks of its service.
-        let is_shown = |check: &Check<'_>| match check.service_id {
-            "" => guard.shows_node(check.node),
-            _ => guard.shows_service(check.service_name),
-        };
-        Ok(own.checks()?.iter().filter(|row| is_shown(&row.value)).map(element).collect())
+        Ok(own.checks()?.iter().filter(|row| guard.shows_own_check(&row.value)).map(element).collect())
     };
     by_id(context, request, CHECK, elements).await
 }

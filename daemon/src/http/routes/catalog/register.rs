@@ -50,6 +50,10 @@ async fn write(
     if let Some(why) = wanted.refusal() {
         return Err(ApiError::refused(why));
     }
+    let is_change = |view: &View| Ok(!rights::repeats_host(view, wanted)?);
+    if !context.is_there(request, is_change).await? {
+        return Ok(());
+    }
     let allows = |guard: &Guard, view: &View| rights::register(guard, view, wanted);
     let changes = context.changes(request);
     let ops = operations(wanted, keeps_node);
@@ -124,6 +128,7 @@ impl Object<'_> for Register {
         list.member("Check", &mut self.check, "A check of the host or of one of its services.");
         list.member("Checks", &mut self.checks, "Several checks.");
         list.ignored::<String>(&["Token"]);
+        list.unsupported(&["Namespace"]);
     }
 }
 

@@ -5,7 +5,7 @@ use crate::acl::Guard;
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::ApiError;
 use crate::raft::Consistency;
-use konsul_state::{Deregistration, HostRows, Level, Node, Registration, Resource, View};
+use konsul_state::{Deregistration, HostRows, Level, Node, Registration, Resource, StateError, View};
 
 /// The services and checks on which rights depend: those of all hosts in a [`View`], or those of one host.
 pub(crate) trait Registered {
@@ -110,7 +110,10 @@ fn of_owner(guard: &Guard, rows: &impl Registered, node: &str, service_id: &str)
     }
     match rows.service_name(node, service_id)? {
         Some(service) => Ok(guard.require(Resource::Service, service.as_bytes(), Level::Write)?),
-        None => Ok(()),
+        // The service is already removed, or an earlier operation creates it, so its name is unknown.
+        None if guard.allows_writing_any(Resource::Service) => Ok(()),
+        // Otherwise, a client without any permission could add entries to the log.
+        None => of_node(guard, node),
     }
 }
 
@@ -133,7 +136,17 @@ pub(crate) fn of_check(
     of_known_check(guard, rows, node, id)
 }
 
-/// Checks the rights for a registration. The right to the host is only needed if the host is new or changes.
+fn has_only_host(wanted: &Registration<'_>) -> bool {
+    wanted.service.is_none() && wanted.checks.is_empty()
+}
+
+/// Returns whether a registration only repeats a stored host. It needs no permission then, as in Consul, and must not enter the log.
+pub(super) fn repeats_host(view: &View, wanted: &Registration<'_>) -> Result<bool, StateError> {
+    Ok(has_only_host(wanted)
+        && view.node(wanted.node.name)?.is_some_and(|known| wanted.skip_node_update || known.value == wanted.node))
+}
+
+/// Checks the permissions for a registration. A service or a check on a host that stays unchanged needs no permission for the host.
 pub(super) fn register(guard: &Guard, view: &View, wanted: &Registration<'_>) -> Result<(), ApiError> {
     let node = &wanted.node;
     let is_same = |known: &Node<'_>| {
@@ -142,7 +155,7 @@ pub(super) fn register(guard: &Guard, view: &View, wanted: &Registration<'_>) ->
     };
     let known = view.node(node.name)?;
     let is_there = known.is_some();
-    if !known.is_some_and(|known| wanted.skip_node_update || is_same(&known.value)) {
+    if has_only_host(wanted) || !known.is_some_and(|known| wanted.skip_node_update || is_same(&known.value)) {
         of_node(guard, node.name)?;
     }
     if !(wanted.skip_node_update && is_there) {

@@ -205,7 +205,7 @@ pub(super) fn document(
             Planned::Op(TxnOp::Catalog(CatalogOp { ref row, .. })) => {
                 parts.push(Part::Element(found(row, view, &guard, request.datacenter)?));
             }
-            Planned::Op(TxnOp::CheckNotExists { .. } | TxnOp::Write(_) | TxnOp::Lock(_)) | Planned::Fails(_) => {}
+            Planned::Op(TxnOp::CheckNotExists { .. } | TxnOp::Write(_) | TxnOp::Lock(_)) | Planned::Fails { .. } => {}
         }
     }
     let mut last = NO_ERRORS.to_vec();
@@ -262,7 +262,7 @@ mod tests {
             let op = |planned: &Planned<'static>| match planned {
                 Planned::Op(op) => op.clone(),
                 &Planned::GetOrEmpty(key) => TxnOp::CheckNotExists { key },
-                Planned::Fails(what) => panic!("{what}"),
+                Planned::Fails { what, .. } => panic!("{what}"),
             };
             let ops: Vec<TxnOp<'_>> = planned.iter().map(op).collect();
             let results = results.into_iter().map(|(key, value)| result(key, value)).collect();

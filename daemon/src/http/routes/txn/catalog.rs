@@ -83,6 +83,16 @@ impl RowOp {
         }
     }
 
+    /// Returns the host that the operation reads, if the request has its id and no name.
+    pub(super) fn node_read_by_id(&mut self) -> Option<&mut NodeBody> {
+        match (self.verb.as_str(), &mut self.row) {
+            ("get", RowBody::Node(node)) if node.name.is_empty() && node.bad_id().is_none() && !node.id.is_empty() => {
+                Some(node)
+            }
+            _ => None,
+        }
+    }
+
     fn modify_index(&self) -> u64 {
         match &self.row {
             RowBody::Node(node) => node.modify_index,

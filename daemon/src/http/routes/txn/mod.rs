@@ -49,10 +49,14 @@ async fn put(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiRe
         operation::parse(&text).map_err(|why| ApiError::bad_request(format!("Failed to parse body: {why}")))?;
     operation::check_sizes(&ops, limits.txn_ops_max, limits.value_bytes_max)?;
     for op in &mut ops {
-        if let Op::Catalog(row) = op
-            && let Some(node) = row.written_node()
-        {
+        let Op::Catalog(row) = op else { continue };
+        if let Some(node) = row.written_node() {
             member::keep_address(context, node)?;
+        }
+        // The state machine finds hosts only by name.
+        if let Some(node) = row.node_read_by_id() {
+            let view = context.requested_view(request.query.read_options(request.headers)?).await?;
+            node.name = view.node_with_id(&node.id)?.map(|row| row.value.name.to_owned()).unwrap_or_default();
         }
     }
     if ops.iter().any(Op::writes) { write(context, request, &ops).await } else { read(context, request, &ops).await }

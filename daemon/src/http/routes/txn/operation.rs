@@ -38,7 +38,10 @@ pub(super) enum Planned<'o> {
     /// replaces it.
     GetOrEmpty(&'o [u8]),
     /// Fails for this reason when it is executed. The other operations are executed as well, so that the client gets all errors at once.
-    Fails(String),
+    Fails {
+        key: &'o [u8],
+        what: String,
+    },
 }
 
 /// An operation that always fails, because no key has this index.
@@ -101,7 +104,7 @@ impl Op<'_> {
                 let acquire = verb == b"lock";
                 match id::of_lock(session, acquire) {
                     Ok(session) => TxnOp::Lock(LockWrite { acquire, key, value, flags, session }),
-                    Err(what) => return Ok(Planned::Fails(what)),
+                    Err(what) => return Ok(Planned::Fails { key, what }),
                 }
             }
             // Without a session, the operation checks that the key is not locked.
@@ -110,7 +113,7 @@ impl Op<'_> {
                 let id = id::parse(session).map_err(|_| format!("invalid session {}", query::quoted(session)))?;
                 TxnOp::CheckSession { key, session: Some(id) }
             }
-            other => return Ok(Planned::Fails(format!("unknown KV verb {}", query::quoted(other)))),
+            other => return Ok(Planned::Fails { key, what: format!("unknown KV verb {}", query::quoted(other)) }),
         }))
     }
 }
@@ -131,7 +134,7 @@ pub(super) fn plan<'o>(ops: &'o [Op<'_>]) -> Result<Vec<Planned<'o>>, Vec<TxnFai
 /// Adds the reasons to the failures of operations that had to fail.
 pub(super) fn explained(mut failures: Vec<TxnFailure>, planned: &[Planned<'_>]) -> Vec<TxnFailure> {
     for failure in &mut failures {
-        if let Some(Planned::Fails(what)) = planned.get(usize::try_from(failure.op).unwrap_or(usize::MAX)) {
+        if let Some(Planned::Fails { what, .. }) = planned.get(usize::try_from(failure.op).unwrap_or(usize::MAX)) {
             failure.what.clone_from(what);
         }
     }
@@ -145,7 +148,7 @@ pub(super) fn resolve<'o>(planned: &[Planned<'o>], view: &View) -> Result<Vec<Tx
     for op in planned {
         ops.push(match op {
             Planned::Op(op) => op.clone(),
-            Planned::Fails(_) => FAILS,
+            Planned::Fails { .. } => FAILS,
             &Planned::GetOrEmpty(key) => {
                 let is_there = match ops.iter().rev().find_map(|before| leaves(before, key)) {
                     Some(is_there) => is_there,
@@ -300,7 +303,8 @@ mod tests {
         let planned = plan(&ops).unwrap();
         assert_eq!(
             planned[1..],
-            ["missing session", "unknown KV verb \"none\""].map(|what| Planned::Fails(what.to_owned()))
+            ["missing session", "unknown KV verb \"none\""]
+                .map(|what| Planned::Fails { key: b"k", what: what.to_owned() })
         );
         let failure = |op| TxnFailure { op, what: "as the log says it".to_owned() };
         let explained = explained(vec![failure(0), failure(1)], &planned);

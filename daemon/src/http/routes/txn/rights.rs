@@ -42,7 +42,7 @@ pub(super) fn visible<'o>(guard: &Guard, planned: Vec<Planned<'o>>) -> (Vec<Plan
             }
             CatalogRow::Check(check) => guard.shows_node(check.node),
         },
-        Planned::Op(_) | Planned::Fails(_) => true,
+        Planned::Op(_) | Planned::Fails { .. } => true,
     };
     planned.into_iter().zip(0..).filter(|(planned, _)| is_visible(planned)).unzip()
 }
@@ -80,7 +80,12 @@ fn written<'o>(op: &'o TxnOp<'o>) -> Option<&'o Node<'o>> {
 
 fn allowed(guard: &Guard, view: &View, planned: &Planned<'_>) -> Result<(), ApiError> {
     let key = |key: &[u8], level| Ok(guard.require(Resource::Key, key, level)?);
-    let Planned::Op(op) = planned else { return Ok(()) };
+    let op = match planned {
+        Planned::Op(op) => op,
+        Planned::GetOrEmpty(_) => return Ok(()),
+        // It counts as a write, as in Consul. An invalid `lock` gets into the log, so that the other operations report their errors.
+        Planned::Fails { key: name, .. } => return key(name, Level::Write),
+    };
     match op {
         TxnOp::Write(write) => kv::may(guard, write),
         TxnOp::Lock(lock) => key(lock.key, Level::Write),
@@ -106,6 +111,6 @@ pub(super) fn shows(guard: &Guard, result: &TxnResult) -> bool {
         // A row that cannot be decoded causes an error when it is written.
         TxnResult::Node(row) => row.node().is_ok_and(|row| guard.shows_node(row.value.name)),
         TxnResult::Service(row) => row.service().is_ok_and(|row| guard.shows_service(row.value.name)),
-        TxnResult::Check(row) => row.check().is_ok_and(|row| guard.shows_check(&row.value)),
+        TxnResult::Check(row) => row.check().is_ok_and(|row| guard.shows_own_check(&row.value)),
     }
 }
