@@ -101,9 +101,12 @@ struct OpenedLast {
     moment: Weak<SharedView>,
 }
 
+/// The slot of one waiting client, until it is dropped.
+struct Slot<'b>(&'b Blocking);
+
 /// One client of a group. The group ends when its last member is dropped.
 struct Member<'b> {
-    blocking: &'b Blocking,
+    slot: Slot<'b>,
     group: Arc<Group>,
 }
 
@@ -182,22 +185,38 @@ impl Blocking {
         }
     }
 
-    /// Counts one more waiting client, or refuses it if all groups together have reached the limit.
-    fn admit(&self) -> Result<(), ApiError> {
+    /// Returns when the index of access control is greater than `seen`, or after `wait`. These clients form no groups, because their
+    /// responses may contain secrets.
+    pub(crate) async fn acl_change(&self, permit: &ReadPermit, seen: u64, wait: Duration) -> Result<(), ApiError> {
+        let over = Instant::now() + wait;
+        let _slot = self.admit()?;
+        let consensus = self.looker.consensus();
+        let mut changes = consensus.watches().on_cluster();
+        while consensus.view(permit)?.acl_index()?.get() <= seen {
+            tokio::select! {
+                Ok(()) = changes.changed() => self.metrics.watch_wakeups.inc(),
+                () = sleep_until(over) => break,
+                () = self.stop.cancelled() => break,
+            };
+        }
+        Ok(())
+    }
+
+    /// Counts one more waiting client, or refuses it if all clients together have reached the limit.
+    fn admit(&self) -> Result<Slot<'_>, ApiError> {
         let waiting = self.waiting.fetch_add(1, Ordering::Relaxed);
         let max = self.looker.reader.limits.now().watches_max;
         if waiting >= max {
             self.waiting.fetch_sub(1, Ordering::Relaxed);
             return Err(ApiError::Waiters { waiting, max });
         }
-        Ok(())
+        self.metrics.blocking_queries.inc();
+        Ok(Slot(self))
     }
 
     fn join(&self, question: Question) -> Result<Member<'_>, ApiError> {
-        self.admit()?;
-        let group = self.group(question);
-        self.metrics.blocking_queries.inc();
-        Ok(Member { blocking: self, group })
+        let slot = self.admit()?;
+        Ok(Member { slot, group: self.group(question) })
     }
 
     fn group(&self, question: Question) -> Arc<Group> {
@@ -341,7 +360,7 @@ impl Member<'_> {
     /// Returns the result of the first read, for a state that the permit allows. A result of another client is reused if it is recent
     /// enough.
     async fn first(&self, permit: &ReadPermit, seen: u64) -> Result<Seen, ApiError> {
-        let looker = &self.blocking.looker;
+        let looker = &self.slot.0.looker;
         // The permit covers at least this index.
         let since = looker.consensus().watches().applied();
         if let Some(latest) = self.group.latest().filter(|latest| self.group.is_good(latest.at, since)) {
@@ -355,16 +374,20 @@ impl Member<'_> {
 
 impl Drop for Member<'_> {
     fn drop(&mut self) {
-        let mut groups = lock(&self.blocking.groups);
+        let mut groups = lock(&self.slot.0.groups);
         if self.group.members.fetch_sub(1, Ordering::Relaxed) == 1 {
             groups.remove(&self.group.question);
             if let Some(task) = self.group.task.get() {
                 task.abort();
             }
         }
-        drop(groups);
-        self.blocking.waiting.fetch_sub(1, Ordering::Relaxed);
-        self.blocking.metrics.blocking_queries.dec();
+    }
+}
+
+impl Drop for Slot<'_> {
+    fn drop(&mut self) {
+        self.0.waiting.fetch_sub(1, Ordering::Relaxed);
+        self.0.metrics.blocking_queries.dec();
     }
 }
 

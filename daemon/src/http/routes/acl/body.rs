@@ -116,6 +116,7 @@ impl Body {
     fn identities(&mut self, list: &mut Members<'_>) {
         list.member("ServiceIdentities", &mut self.services, "Services that the token may register.");
         list.member("NodeIdentities", &mut self.nodes, "Hosts that the token may register.");
+        list.unsupported(&["TemplatedPolicies"]);
     }
 
     pub(super) fn token(text: &[u8]) -> Result<Body, ApiError> {

@@ -18,7 +18,8 @@ use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers;
 use crate::http::protocol::upload::{self, Limit, Upload};
-use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, RequestBody, Route, RouteBuilder};
+use crate::http::read::blocking::with_jitter;
+use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder};
 use crate::raft::Consistency;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -34,12 +35,12 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[MODE, DC, PRETTY])
         .body(RequestBody::optional_json::<body::BootstrapBody>())
         .handler(Handler::Member(|context, request, body| Box::pin(bootstrap::bootstrap(context, request, body)))),
-    RouteBuilder::get("/v1/acl/token/{token}", "Read a token by its accessor, or `self`")
+    blocking("/v1/acl/token/{token}", "Read a token by its accessor, or `self`")
         // Every client may read its own token.
         .acl(Acl::OwnToken)
         .params(&[TOKEN, EXPANDED, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(token::read(context, request)))),
-    read("/v1/acl/tokens", "List all tokens")
+    blocking("/v1/acl/tokens", "List all tokens")
         .params(&[WITH_POLICY, WITH_ROLE, OF_METHOD, WITH_SERVICE, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(token::list(context, request)))),
     write(Method::Put, "/v1/acl/token", "Create a token")
@@ -57,10 +58,10 @@ pub(crate) const ROUTES: &[Route] = &[
     write(Method::Delete, "/v1/acl/token/{token}", "Delete a token; afterwards, every node refuses it")
         .params(&[TOKEN, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(token::delete(context, request)))),
-    read("/v1/acl/policy/{policy}", "Read a policy by its id, or by its name after `name/`")
+    blocking("/v1/acl/policy/{policy}", "Read a policy by its id, or by its name after `name/`")
         .params(&[POLICY, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(named::read::<Policy>(context, request)))),
-    read("/v1/acl/policies", "List all policies")
+    blocking("/v1/acl/policies", "List all policies")
         .handler(Handler::Member(|context, request, _| Box::pin(named::list::<Policy>(context, request)))),
     write(Method::Put, "/v1/acl/policy", "Create a policy")
         .body(RequestBody::json::<body::PolicyBody>())
@@ -72,10 +73,10 @@ pub(crate) const ROUTES: &[Route] = &[
     write(Method::Delete, "/v1/acl/policy/{policy}", "Delete a policy; tokens lose the rights that they have by it")
         .params(&[POLICY, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(named::delete::<Policy>(context, request)))),
-    read("/v1/acl/role/{role}", "Read a role by its id, or by its name after `name/`")
+    blocking("/v1/acl/role/{role}", "Read a role by its id, or by its name after `name/`")
         .params(&[ROLE, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(named::read::<Role>(context, request)))),
-    read("/v1/acl/roles", "List all roles")
+    blocking("/v1/acl/roles", "List all roles")
         .params(&[WITH_POLICY, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(role::list(context, request)))),
     write(Method::Put, "/v1/acl/role", "Create a role")
@@ -149,11 +150,17 @@ const WITH_POLICY: Param = Param::new("policy", "Only those that have the policy
 const WITH_ROLE: Param = Param::new("role", "Only those that have the role with this id.");
 const OF_METHOD: Param = Param::new("authmethod", "Only those from a login with this auth method.");
 const WITH_SERVICE: Param = Param::new("servicename", "Only those that have the identity of this service.");
+const RULES_OF_METHOD: Param = Param::new("authmethod", "Only those of this auth method.");
 const AUTH_METHOD: Param = Param::new("method", "The name of the auth method.");
 const BINDING: Param = Param::new("rule", "The id of the binding rule.");
 
 const fn read(template: &'static str, summary: &'static str) -> RouteBuilder {
     RouteBuilder::get(template, summary).acl(Acl::Read(Resource::Acl)).params(&[DC, PRETTY])
+}
+
+/// Begins a read whose handler calls [`requested`].
+const fn blocking(template: &'static str, summary: &'static str) -> RouteBuilder {
+    read(template, summary).reads(Reads::Blocking)
 }
 
 const fn write(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
@@ -205,8 +212,33 @@ fn absent() -> ApiError {
 
 /// Returns a view with every acknowledged change. Fails if access control is off; a mode that only reports refusals counts as on.
 async fn current(context: &Context) -> Result<View, ApiError> {
-    let view = context.view(Consistency::Leader).await?;
+    enabled(context.view(Consistency::Leader).await?)
+}
+
+fn enabled(view: View) -> Result<View, ApiError> {
     if view.acl_mode()? == AclMode::Off { Err(ApiError::AclsDisabled) } else { Ok(view) }
+}
+
+/// Returns such a view for a read. A blocking query first waits for any change of access control.
+async fn requested(context: &Context, request: &ApiRequest<'_>) -> Result<View, ApiError> {
+    let consistency = match request.options.consistency(Consistency::Leader, || context.contact()) {
+        Consistency::Strong => Consistency::Strong,
+        // Otherwise, a deleted token could read the secrets of other tokens on a node that is cut off.
+        Consistency::Stale | Consistency::Leader => Consistency::Leader,
+    };
+    let consensus = &context.cluster.consensus;
+    if let Some(seen) = request.options.seen {
+        let permit = consensus.permit(consistency).await?;
+        let guard = context.cluster.access.guard(request.asker, &enabled(consensus.view(&permit)?)?)?;
+        let wait = with_jitter(request.options.wait);
+        let wait = guard.valid_for(context.host.clock.wall().as_millis()).map_or(wait, |left| wait.min(left));
+        tokio::select! {
+            waited = context.blocking.acl_change(&permit, seen, wait) => waited?,
+            error = context.blocking.without_leader() => return Err(error),
+        }
+    }
+    // The permit is new, because this node may have been cut off during the wait.
+    enabled(context.view(consistency).await?)
 }
 
 async fn before_policies(context: &Context) -> ApiResult {

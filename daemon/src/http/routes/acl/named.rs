@@ -1,7 +1,7 @@
 //! The requests about policies and roles: a path identifies them by id or by name, and names are unique.
 
 use super::body::Body as Wanted;
-use super::{answered, change, check_name, current, id_in_path, id_text, listed, text};
+use super::{answered, change, check_name, current, id_in_path, id_text, listed, requested, text};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
@@ -40,7 +40,7 @@ pub(super) trait Named: Serialize + Sized + 'static {
 }
 
 pub(super) async fn read<N: Named>(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = current(context).await?;
+    let view = requested(context, request).await?;
     let id = match request.rest.strip_prefix(BY_NAME) {
         Some(name) => N::id_of(&view, &String::from_utf8_lossy(name))?,
         None => id_in_path(request.rest).ok(),
@@ -50,7 +50,7 @@ pub(super) async fn read<N: Named>(context: &Context, request: &ApiRequest<'_>) 
 }
 
 pub(super) async fn list<N: Named>(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    listed(context, request, current(context).await?, N::all).await
+    listed(context, request, requested(context, request).await?, N::all).await
 }
 
 pub(super) async fn create<N: Named>(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {

@@ -3,7 +3,7 @@
 use super::body::{Body as Wanted, RoleBody};
 use super::linked;
 use super::named::Named;
-use super::{ListFilter, absent, current, hash, id_text, listed};
+use super::{ListFilter, absent, hash, id_text, listed, requested};
 use crate::go_format::object;
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -33,7 +33,7 @@ pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResu
         roles.retain(|role| policy.accepts(role.policies.iter().map(|link| &link.id)));
         Ok(roles)
     };
-    listed(context, request, current(context).await?, list).await
+    listed(context, request, requested(context, request).await?, list).await
 }
 
 impl Named for Role {

@@ -3,7 +3,7 @@
 use super::body::{Body as Wanted, Expiry};
 use super::linked;
 use super::named::Named as _;
-use super::{ListFilter, answered, change, current, hash, id_in_path, id_text, listed, mode, text};
+use super::{ListFilter, answered, change, current, hash, id_in_path, id_text, listed, mode, requested, text};
 use crate::cluster::identity::{AuthorityError, SecretSealer};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::body::Body;
@@ -85,9 +85,14 @@ fn find(view: &View, accessor: [u8; 16]) -> Result<Option<(Token, Before)>, ApiE
 }
 
 pub(super) async fn read(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = current(context).await?;
+    let is_own = request.rest == b"self";
+    if !is_own && request.options.seen.is_some() {
+        // A client without the permission gets its error before the wait.
+        context.fresh_guard(request).await?.require_strictly(Level::Read)?;
+    }
+    let view = requested(context, request).await?;
     let guard = context.cluster.access.guard(request.asker, &view)?;
-    let accessor = if request.rest == b"self" {
+    let accessor = if is_own {
         let accessor = guard.accessor().filter(|accessor| *accessor != ANONYMOUS).ok_or(ApiError::UnknownToken)?;
         let (token, _) = find(&view, accessor)?.ok_or(ApiError::UnknownToken)?;
         // The state has no plain secret, so the response repeats the one that the client sent.
@@ -155,7 +160,7 @@ fn purpose(accessor: [u8; 16]) -> Vec<u8> {
 }
 
 pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = current(context).await?;
+    let view = requested(context, request).await?;
     let [policy, role, method, service] =
         ["policy", "role", "authmethod", "servicename"].map(|name| ListFilter::of(request, name));
     let list = move |view: &View| {

@@ -6,7 +6,7 @@ use crate::http::context::{ApiRequest, Context};
 use crate::http::filter::{Budget, Filter, LOGIN, MATCHING_MAX};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
-use crate::http::routes::acl::{absent, answered, change, current, id_in_path, id_text, listed, text};
+use crate::http::routes::acl::{absent, answered, change, current, id_in_path, id_text, listed, requested, text};
 use konsul_api::acl::BindingRule;
 use konsul_state::{AclBindTo, AclBinding, AclWrite, Row, View};
 use serde_json::Value;
@@ -26,6 +26,8 @@ impl Object<'_> for BindingRule {
         list.one_of("BindType", &mut self.bind_type, &KINDS.map(|(word, _)| word), "What the client becomes.");
         list.member("BindName", &mut self.bind_name, "Its name. It may contain claims: `app-${value.team}`.");
         list.ignored::<u64>(&["CreateIndex", "ModifyIndex"]);
+        list.unsupported(&["BindVars"]);
+        list.scope();
         list.require(&["AuthMethod", "BindType", "BindName"]);
     }
 }
@@ -113,14 +115,14 @@ fn parts(name: &str) -> Result<Vec<Part<'_>>, String> {
 }
 
 pub(super) async fn read(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = current(context).await?;
+    let view = requested(context, request).await?;
     let id = id_in_path(request.rest).map_err(|_unknown| absent())?;
     let found = view.acl_binding(&id)?.ok_or_else(absent)?;
     answered(context, request, &view, &shown(&found))
 }
 
 pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = current(context).await?;
+    let view = requested(context, request).await?;
     let method = request.query.given("authmethod").map(<[u8]>::to_vec);
     let list = move |view: &View| {
         let rows = view.acl_bindings()?;

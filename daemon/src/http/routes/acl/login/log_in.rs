@@ -26,6 +26,7 @@ impl Object<'_> for Login {
         list.member("AuthMethod", &mut self.auth_method, "The name of the auth method.");
         list.member("BearerToken", &mut self.bearer_token, "A token (JWT) that the issuer of the method has signed.");
         list.member("Meta", &mut self.meta, "Metadata for operators. It becomes a part of the token's description.");
+        list.scope();
         list.require(&["AuthMethod", "BearerToken"]);
     }
 }

@@ -8,7 +8,7 @@ use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
 use crate::http::routes::acl::token::TTL;
-use crate::http::routes::acl::{absent, answered, change, check_name, current, text};
+use crate::http::routes::acl::{absent, answered, change, check_name, current, requested, text};
 use crate::telemetry::chain;
 use konsul_api::acl::AuthMethod;
 use konsul_state::{AclMethod, AclWrite, Row, View};
@@ -30,6 +30,8 @@ impl Object<'_> for AuthMethod {
         list.one_of("TokenLocality", &mut self.token_locality, &["local", GLOBAL], "Stored without effect.");
         list.member_as::<MethodConfig, _>("Config", &mut self.config, config, "The issuer and the claims.");
         list.ignored::<u64>(&["CreateIndex", "ModifyIndex"]);
+        list.unsupported(&["TokenNameFormat", "NamespaceRules"]);
+        list.scope();
         list.require(&["Name", "Type", "Config"]);
     }
 }
@@ -75,13 +77,13 @@ fn name_in_path<'a>(request: &'a ApiRequest<'_>) -> Result<&'a str, ApiError> {
 }
 
 pub(super) async fn read(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = current(context).await?;
+    let view = requested(context, request).await?;
     let found = view.acl_method(name_in_path(request)?)?.ok_or_else(absent)?;
     answered(context, request, &view, &shown(&found))
 }
 
 pub(super) async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let view = current(context).await?;
+    let view = requested(context, request).await?;
     let rows = view.acl_methods()?;
     let without_config = |row| AuthMethod { config: Value::Null, ..shown(row) };
     answered(context, request, &view, &rows.iter().map(without_config).collect::<Vec<_>>())

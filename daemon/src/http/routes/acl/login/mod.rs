@@ -5,7 +5,7 @@ mod binding;
 mod log_in;
 mod method;
 
-use super::{AUTH_METHOD, BINDING, read, write};
+use super::{AUTH_METHOD, BINDING, RULES_OF_METHOD, blocking, write};
 use crate::http::route::{Acl, DC, Handler, Method, PRETTY, RequestBody, Route};
 use konsul_api::acl::{AuthMethod, BindingRule, Login};
 
@@ -18,12 +18,12 @@ pub(crate) const ROUTES: &[Route] = &[
     write(Method::Post, "/v1/acl/logout", "Log out: delete the token of this request, if it was created by a login")
         .acl(Acl::OwnToken)
         .handler(Handler::Member(|context, request, _| Box::pin(log_in::logout(context, request)))),
-    read("/v1/acl/auth-methods", "List the auth methods")
+    blocking("/v1/acl/auth-methods", "List the auth methods")
         .handler(Handler::Member(|context, request, _| Box::pin(method::list(context, request)))),
     write(Method::Put, "/v1/acl/auth-method", "Create an auth method")
         .body(RequestBody::json::<AuthMethod>())
         .handler(Handler::Member(|context, request, body| Box::pin(method::create(context, request, body)))),
-    read("/v1/acl/auth-method/{method}", "Read an auth method")
+    blocking("/v1/acl/auth-method/{method}", "Read an auth method")
         .params(&[AUTH_METHOD, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(method::read(context, request)))),
     write(Method::Put, "/v1/acl/auth-method/{method}", "Change an auth method")
@@ -33,12 +33,13 @@ pub(crate) const ROUTES: &[Route] = &[
     write(Method::Delete, "/v1/acl/auth-method/{method}", "Delete an auth method, with all tokens of its logins")
         .params(&[AUTH_METHOD, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(method::delete(context, request)))),
-    read("/v1/acl/binding-rules", "List the binding rules, which grant rights to logins")
+    blocking("/v1/acl/binding-rules", "List the binding rules, which grant rights to logins")
+        .params(&[RULES_OF_METHOD, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(binding::list(context, request)))),
     write(Method::Put, "/v1/acl/binding-rule", "Create a binding rule")
         .body(RequestBody::json::<BindingRule>())
         .handler(Handler::Member(|context, request, body| Box::pin(binding::create(context, request, body)))),
-    read("/v1/acl/binding-rule/{rule}", "Read a binding rule")
+    blocking("/v1/acl/binding-rule/{rule}", "Read a binding rule")
         .params(&[BINDING, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(binding::read(context, request)))),
     write(Method::Put, "/v1/acl/binding-rule/{rule}", "Change a binding rule")
