@@ -136,6 +136,8 @@ struct Read<'r> {
     waits: Waits,
     /// Identifies the kept answer. `None`: the client accepts none.
     kept_as: Option<Digest>,
+    /// The limit of the header `Cache-Control`.
+    age_max: Option<Duration>,
 }
 
 impl<'r> Read<'r> {
@@ -159,7 +161,9 @@ impl<'r> Read<'r> {
         let kept_as = is_kept.then(|| forwarded.at_once().digest());
         // The server does not know that `?cached` or the default of this host accept stale data.
         let stale = if is_kept && reach == Reach::NoLeader { forwarded.stale() } else { None };
-        Some(Read { request, options, forwarded: stale.unwrap_or(forwarded), waits, kept_as })
+        // As in Consul, the header does not apply to routes whose responses an agent can keep current.
+        let age_max = options.age_max.filter(|_| !is_followed_family(route));
+        Some(Read { request, options, forwarded: stale.unwrap_or(forwarded), waits, kept_as, age_max })
     }
 
     /// Returns the last answer of a server, if the client accepts its age.
@@ -181,7 +185,8 @@ impl<'r> Read<'r> {
     }
 
     fn accepted(&self, agent: &AgentNode, kept: Aged) -> Option<Response<Body>> {
-        (consistency(agent, self.request, self.options, kept.age) == Consistency::Stale).then(|| kept.into_response())
+        let accepts_stale = consistency(agent, self.request, self.options, kept.age) == Consistency::Stale;
+        (accepts_stale && self.age_max.is_none_or(|max| kept.age <= max)).then(|| kept.into_response())
     }
 
     /// Begins to keep the answer current if clients repeat this read.
@@ -197,7 +202,11 @@ impl<'r> Read<'r> {
 /// Returns whether a blocking query reports each change of the answer. On other routes, answers also depend on the time or are in random order.
 /// `near` causes a new order for each answer, so that clients use all instances.
 fn can_be_followed(route: &Route, request: &ApiRequest<'_>) -> bool {
-    FOLLOWED.iter().any(|family| route.template().starts_with(family)) && !request.query.has("near")
+    is_followed_family(route) && !request.query.has("near")
+}
+
+fn is_followed_family(route: &Route) -> bool {
+    FOLLOWED.iter().any(|family| route.template().starts_with(family))
 }
 
 /// Returns the consistency that a client asks for, if the data of this host has this age.

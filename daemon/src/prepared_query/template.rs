@@ -41,8 +41,8 @@ pub(crate) fn rendered(query: &PreparedQuery, name: &str) -> Result<PreparedQuer
     let service = &mut query.service;
     service.service = parts.replaced(&service.service)?;
     service.near = parts.replaced(&service.near)?;
-    for tag in service.tags.iter_mut().flatten() {
-        *tag = parts.replaced(tag)?;
+    for text in service.tags.iter_mut().chain(&mut service.ignore_check_ids).flatten() {
+        *text = parts.replaced(text)?;
     }
     let removes_empty = query.template.remove_empty_tags;
     service.tags =
@@ -110,6 +110,7 @@ mod tests {
             service: ServiceQuery {
                 service: service.to_owned(),
                 tags: Some(vec!["${match(2)}".to_owned(), "v1".to_owned()]),
+                ignore_check_ids: Some(vec![service.to_owned()]),
                 ..ServiceQuery::default()
             },
             ..PreparedQuery::default()
@@ -128,6 +129,7 @@ mod tests {
         for (regexp, service, name, expected) in table {
             let rendered = rendered(&query(regexp, service), name).unwrap();
             assert_eq!(rendered.service.service, expected, "{service}");
+            assert_eq!(rendered.service.ignore_check_ids.unwrap(), [expected]);
             assert_eq!(rendered.service.tags.unwrap(), ["v1"], "an empty tag is left out");
         }
     }

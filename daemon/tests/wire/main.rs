@@ -5,9 +5,11 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::expect_used, reason = "tests")]
 
+mod access;
 mod client;
 mod exceptions;
 mod matching;
+mod parameters;
 mod replay;
 #[allow(dead_code, unused_imports, clippy::explicit_write, reason = "shared with tests that use the rest of it")]
 #[path = "../support/mod.rs"]

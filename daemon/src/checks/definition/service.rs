@@ -81,7 +81,7 @@ impl<'j> Object<'j> for ServiceFields<'j> {
         list.member("Checks", &mut self.checks, "Several checks of the service.");
         list.member("Kind", &mut self.kind, "Only `typical`: there is no service mesh.");
         list.ignored::<String>(&["Token"]);
-        list.unsupported(&["Proxy", "Connect", "SocketPath", "Locality"]);
+        list.unsupported(&["Proxy", "Connect", "SocketPath", "Locality", "Ports", "AI"]);
         list.scope();
         list.require(&["Name"]);
     }

@@ -8,7 +8,7 @@ use crate::http::protocol::error::ApiError;
 use crate::http::protocol::query::{QueryString, quoted};
 use hyper::header::{HeaderMap, HeaderValue};
 
-const PARAMETERS: [&str; 6] = ["ns", "partition", "peer", "sg", "sameness-group", "segment"];
+const PARAMETERS: [&str; 7] = ["ns", "authmethod-ns", "partition", "peer", "sg", "sameness-group", "segment"];
 const HEADERS: [(&str, &str); 2] =
     [("x-consul-namespace", "X-Consul-Namespace"), ("x-consul-partition", "X-Consul-Partition")];
 
@@ -24,7 +24,7 @@ pub(super) fn check(query: &QueryString<'_>, headers: &HeaderMap) -> Result<(), 
         Some((kind, name, part)) => {
             // Clients look for Consul's words.
             let about = match name {
-                "ns" | "X-Consul-Namespace" => "Namespaces are a Consul Enterprise feature: ",
+                "ns" | "authmethod-ns" | "X-Consul-Namespace" => "Namespaces are a Consul Enterprise feature: ",
                 "partition" | "X-Consul-Partition" => "Partitions are a Consul Enterprise feature: ",
                 _ => "",
             };

@@ -31,11 +31,13 @@ pub(crate) struct ReadOptions {
     pub(crate) seen: Option<u64>,
     /// How long to wait for a greater index, without the random addition.
     pub(crate) wait: Duration,
+    /// The greatest age of a cached response that the client accepts while no server responds; `None`: any age.
+    pub(crate) age_max: Option<Duration>,
 }
 
 impl Default for ReadOptions {
     fn default() -> ReadOptions {
-        ReadOptions { wish: RequestedConsistency::Nothing, seen: None, wait: WAIT_DEFAULT }
+        ReadOptions { wish: RequestedConsistency::Nothing, seen: None, wait: WAIT_DEFAULT, age_max: None }
     }
 }
 
@@ -123,7 +125,7 @@ impl<'r> QueryString<'r> {
     /// Returns the parameters for consistency and waiting, checked in Consul's order.
     pub(crate) fn read_options(&self, headers: &HeaderMap) -> Result<ReadOptions, ApiError> {
         let wish = self.wish()?;
-        cache_control(headers)?;
+        let age_max = cache_control(headers)?.filter(|_| self.has("cached"));
         let wait = match self.given("wait") {
             None => 0,
             Some(text) => parse_duration(text).ok_or_else(|| ApiError::bad_request("Invalid wait time"))?,
@@ -132,7 +134,7 @@ impl<'r> QueryString<'r> {
             None => 0,
             Some(text) => parse_uint(text).map_err(|_| ApiError::bad_request("Invalid index"))?,
         };
-        Ok(ReadOptions { wish, seen: (seen > 0).then_some(seen), wait: wait_of(wait) })
+        Ok(ReadOptions { wish, seen: (seen > 0).then_some(seen), wait: wait_of(wait), age_max })
     }
 
     fn wish(&self) -> Result<RequestedConsistency, ApiError> {
@@ -201,22 +203,27 @@ fn wait_of(nanos: i64) -> Duration {
     }
 }
 
-/// Parses the header with Consul's error texts, and then ignores it, because there is no agent cache.
-fn cache_control(headers: &HeaderMap) -> Result<(), ApiError> {
+/// Returns the greatest age that the header allows during an outage.
+fn cache_control(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
     let Some(text) = headers.get(CACHE_CONTROL) else {
-        return Ok(());
+        return Ok(None);
     };
     let text = text.to_str().unwrap_or_default().to_ascii_lowercase();
-    for directive in text.split(',') {
-        let Some((name, value)) = directive.trim().split_once('=') else {
-            continue;
-        };
-        let counts_seconds = matches!(name, "max-age" | "stale-if-error");
-        if counts_seconds && value.parse::<i64>().is_err() {
-            return Err(ApiError::bad_request("Invalid Cache-Control header."));
+    let seconds = |value: &str| {
+        let seconds: i64 = value.parse().map_err(|_| ApiError::bad_request("Invalid Cache-Control header."))?;
+        Ok::<_, ApiError>(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
+    };
+    let mut usual = None;
+    let mut in_outage = Duration::ZERO;
+    for directive in text.split(',').map(str::trim) {
+        match directive.split_once('=') {
+            Some(("max-age", value)) => usual = Some(seconds(value)?),
+            Some(("stale-if-error", value)) => in_outage = seconds(value)?,
+            None if directive == "must-revalidate" => usual = Some(Duration::ZERO),
+            Some(_) | None => {}
         }
     }
-    Ok(())
+    Ok(usual.map(|usual| usual.max(in_outage)))
 }
 
 /// Checks the name of a datacenter in a request, which can only be the one that exists.
@@ -359,6 +366,21 @@ mod tests {
         assert_eq!(error.to_string(), "Invalid Cache-Control header.");
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, Max-Age=5"));
         query("").read_options(&headers).unwrap();
+    }
+
+    #[test]
+    fn cache_control_limits_the_age_of_a_cached_response() {
+        for (raw, header, expected_s) in [
+            ("cached", "max-age=30", Some(30)),
+            ("cached", "max-age=30, stale-if-error=600", Some(600)),
+            ("cached", "must-revalidate", Some(0)),
+            ("cached", "stale-if-error=600", None),
+            ("stale", "max-age=0", None),
+        ] {
+            let headers = HeaderMap::from_iter([(CACHE_CONTROL, HeaderValue::from_static(header))]);
+            let options = query(raw).read_options(&headers).unwrap();
+            assert_eq!(options.age_max, expected_s.map(Duration::from_secs), "{raw} {header}");
+        }
     }
 
     #[test]

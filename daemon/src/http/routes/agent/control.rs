@@ -6,6 +6,7 @@ use crate::http::context::ApiRequest;
 use crate::http::filter::{Budget, Filter, MATCHING_MAX, MEMBER};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::nothing;
+use crate::http::protocol::query::parse_bool;
 use crate::http::servers::AgentContext;
 use konsul_api::agent::AgentMember;
 
@@ -51,6 +52,12 @@ pub(super) async fn token(context: AgentContext<'_>, request: &ApiRequest<'_>) -
 
 /// Removes a failed member.
 pub(super) async fn force_leave(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+    // The client wants the member to stay in its own cluster.
+    if request.query.first("wan").is_some_and(|value| parse_bool(value) != Some(false)) {
+        return Err(ApiError::bad_request(
+            "wan is not supported, because Konsul has one datacenter; no member was removed",
+        ));
+    }
     context.servers.remove(request, Some(&String::from_utf8_lossy(request.rest))).await?;
     Ok(nothing())
 }

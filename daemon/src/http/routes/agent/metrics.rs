@@ -5,6 +5,7 @@ use crate::http::protocol::body::Body;
 use crate::http::protocol::error::ApiResult;
 use crate::http::protocol::headers::{self, value};
 use crate::http::servers::AgentContext;
+use hyper::header::ACCEPT;
 use konsul_api::time::rfc3339;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -13,7 +14,8 @@ use std::fmt::Write as _;
 pub(super) fn show(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     context.servers.renew_metrics();
     let text = context.host.metrics.encode();
-    if request.query.text("format") == "prometheus" {
+    let accepted = request.headers.get(ACCEPT).and_then(|types| types.to_str().ok()).unwrap_or_default();
+    if request.query.text("format") == "prometheus" || accepted.contains("application/openmetrics-text") {
         let text = context.host.limits.count_metrics(prometheus(&text).into_bytes())?;
         return Ok(headers::ok(value::PROMETHEUS, Body::Whole(text)));
     }

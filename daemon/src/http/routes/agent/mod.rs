@@ -98,7 +98,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::Agent(|context, request, _| Box::pin(control::join(context, request)))),
     put("/v1/agent/force-leave/{node}", "Remove a failed member")
         .acl(Acl::Write(Resource::Operator))
-        .params(&[NODE, PRUNE])
+        .params(&[NODE, PRUNE, ONLY_WAN])
         .handler(Handler::Agent(|context, request, _| Box::pin(control::force_leave(context, request)))),
     put(
         "/v1/agent/token/{kind}",
@@ -121,7 +121,8 @@ const KIND: Param = Param::new("kind", "The purpose of the token.");
 const ADDRESS: Param = Param::new("address", "The address of the node.");
 const FILTER: Param = Param::new("filter", "Return only elements that match this expression.");
 const FORMAT: Param = Param::new("format", "`text`: return only the status.");
-const METRICS_FORMAT: Param = Param::new("format", "`prometheus`: as text for Prometheus.");
+const METRICS_FORMAT: Param =
+    Param::new("format", "`prometheus`: as text for Prometheus. Its header `Accept` has the same effect.");
 const WAN: Param = Param::new("wan", "Return names with the datacenter.");
 const REPLACE: Param = Param::new("replace-existing-checks", "Remove the checks that the body does not contain.");
 const FILE_FORMAT: Param = Param::new("format", "The body is a file with definitions: `json`, `toml` or `hcl`.");
@@ -129,6 +130,7 @@ const ENABLE: Param = Param::new("enable", "`true` begins the maintenance, `fals
 const REASON: Param = Param::new("reason", "Shown in the notes of the check.");
 const NOTE: Param = Param::new("note", "The output of the check.");
 const PRUNE: Param = Param::new("prune", "Accepted without effect, because removed nodes are not listed.");
+const ONLY_WAN: Param = Param::new("wan", "Refused, because Konsul has no pool of several datacenters.");
 const HASH: Param = Param::new("hash", "Wait until the content has another hash than this.");
 
 /// A route that changes something on this node. Such a request is never forwarded to the leader, because it is about this host.

@@ -222,8 +222,13 @@ impl CatalogLookup {
             }
             What::ChecksOfService { name } => {
                 let instances = instances(view, (name, self.choice.near.as_ref()), page.rows_max())?;
-                for instance in instances.iter().filter(|instance| self.choice.has_node(&instance.node.value)) {
-                    let checks = view.checks_of_instance(instance.node.value.name, instance.service.value.id)?;
+                for of_host in instances.chunk_by(|a, b| a.node.value.name == b.node.value.name) {
+                    let mut checks = Vec::new();
+                    for instance in of_host.iter().filter(|instance| self.choice.has_node(&instance.node.value)) {
+                        checks.extend(view.checks_of_instance(instance.node.value.name, instance.service.value.id)?);
+                    }
+                    // As in Consul, the checks of a host are ordered by their ids, regardless of their instances.
+                    checks.sort_by_cached_key(|check| check.value.id.to_ascii_lowercase());
                     self.checks(&checks, guard, page)?;
                 }
             }
@@ -262,8 +267,8 @@ impl CatalogLookup {
         Ok(!self.choice.depends_on_hosts() || view.node(name)?.is_some_and(|row| self.choice.has_node(&row.value)))
     }
 
-    /// Writes the host with this name or id and its services, or `unknown` if there is none. `around` has the brackets of an object or a
-    /// list.
+    /// Writes the host with this name or id and its services, or `unknown` if the host does not exist. `around` has the brackets of an
+    /// object or a list.
     fn node(
         &self,
         (name, unknown): (&str, &str),

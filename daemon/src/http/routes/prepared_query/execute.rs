@@ -6,7 +6,7 @@ use crate::http::context::ApiRequest;
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::json;
-use crate::http::protocol::query::quoted;
+use crate::http::protocol::query::{parse_bool, quoted};
 use crate::http::read::query::{Answer, Large, Query, ReadResult};
 use crate::http::routes::catalog::checks::{each_checked, write_checked};
 use crate::http::routes::catalog::choice::vantage;
@@ -33,6 +33,11 @@ pub(super) struct Execution {
 
 impl Execution {
     pub(super) fn of(request: &ApiRequest<'_>, name: &[u8]) -> Result<Execution, ApiError> {
+        if request.query.first("connect").and_then(parse_bool) == Some(true) {
+            return Err(ApiError::bad_request(
+                "connect is not supported, because Konsul has no service mesh; leave it out",
+            ));
+        }
         let limit = match request.query.given("limit") {
             None => 0,
             Some(text) => std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or_else(|| {

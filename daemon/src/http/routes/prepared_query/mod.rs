@@ -31,7 +31,7 @@ pub(crate) const ROUTES: &[Route] = &[
         "Read a query; `/execute` after its name or id runs it, `/explain` shows it after replacements",
     )
     .acl(Acl::Read(Resource::Query))
-    .params(&[QUERY, LIMIT, NEAR, DC, PRETTY])
+    .params(&[QUERY, LIMIT, CONNECT, NEAR, DC, PRETTY])
     .handler(Handler::Query(read)),
     RouteBuilder::catalog(ALL, "List the prepared queries")
         .acl(Acl::Read(Resource::Query))
@@ -57,6 +57,7 @@ const ALL: &str = "/v1/query";
 const ONE: &str = "/v1/query/{query}";
 const QUERY: Param = Param::new("query", "The id of the query; its name also works to run or explain it.");
 const LIMIT: Param = Param::new("limit", "Maximum number of instances in the answer; 0: all.");
+const CONNECT: Param = Param::new("connect", "`true` is refused, because Konsul has no service mesh.");
 
 fn read(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let pretty = request.pretty();
