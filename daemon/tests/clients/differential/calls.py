@@ -147,6 +147,10 @@ def catalog_operation(dice: Dice, node: str) -> Json:
     kind, verb = dice.pick(["Node", "Service", "Check"]), dice.pick(["set", "set", "set", "cas", "get", "delete", "delete-cas"])
     row = {"Node": catalog_host(dice, node, "Meta"), "Service": catalog_service(dice) | {"ID": dice.pick(SERVICE_IDS)},
            "Check": {"Node": node, "CheckID": "ping"} | catalog_check(dice, node, dice.pick(SERVICE_IDS))}[kind]
+    if row.get("ServiceID"):
+        row |= dice.some(0.5, ServiceName=dice.pick(SERVICES))
+    if (kind, verb) == ("Node", "get") and dice.chance(0.3):
+        row = {"ID": dice.pick(NODE_IDS)}
     index = f"<index:{kind}:{node}:{row.get('CheckID', row.get('ID', ''))}>"
     row |= dice.some(0.8, ModifyIndex=dice.pick([index] * 3 + [STALE_INDEX]))
     return {kind: {"Verb": verb, kind: row} | ({"Node": node} if kind == "Service" else {})}
@@ -166,8 +170,9 @@ def query_write(dice: Dice, _host: str) -> Call:
     is_template = dice.chance(0.3)
     names = ["${name.suffix}", "${match(1)}", "web"] if is_template else SERVICES
     tags = dice.pick([["v1"], ["!v1"], ["v1", "!main"], ["${match(2)}"] if is_template else ["V2"]])
+    ignored = dice.pick([*AGENT_CHECK_IDS, *["service:${match(1)}"] * 6 * is_template])
     service = {"Service": dice.pick(names, "")} | dice.some(
-        0.2, Tags=tags, OnlyPassing=True, IgnoreCheckIDs=[dice.pick(AGENT_CHECK_IDS)], NodeMeta=dice.meta(), ServiceMeta=dice.meta(),
+        0.2, Tags=tags, OnlyPassing=True, IgnoreCheckIDs=[ignored], NodeMeta=dice.meta(), ServiceMeta=dice.meta(),
         Near=dice.pick(["_agent", "h1", "_ip"]), Failover=dice.pick([{"NearestN": 2}, {"Datacenters": []}], {"NearestN": -1}))
     body = ({"Name": dice.pick(["q-", "q"] if is_template else ["q", "find"], "", "Q"), "Service": service}
             | dice.some(0.3, DNS={"TTL": dice.pick(["10s", "1500ms"], "", "-1s", "soon")}) | dice.some(0.02, Session="<session1>"))

@@ -18,7 +18,7 @@ MATCHED_ERRORS = ("invalid session", "Invalid Session TTL", "Permission denied",
 # Texts of the errors that only Konsul returns, and of those that only Consul returns.
 STRICTER = ("Invalid port", "Invalid check status: 'odd'", "Bad limit", "Invalid warning -1", "TTL must be > 0", 'Selector "Odd"')
 LAXER = ("must be a valid ipv", "Invalid Service Meta", "cannot toggle local mode", "only be resolved up by name",
-         "Invalid prepared query: Couldn't load metadata", "has an invalid name")
+         "Invalid prepared query: Couldn't load metadata", "has an invalid name", "datacenters on a local token")
 WRONG_FAMILY = '"lan_ipv4": {"Address": "fd|"lan_ipv6": {"Address": "10'
 
 Condition = Callable[[Difference], object]
@@ -102,6 +102,10 @@ def precedence(d: Difference) -> object:
     if d.request.path == "txn" and d.where != "status":
         is_other_error = d.where == "body.Errors#elements" or d.where == "body.Errors[].What" and "Permission denied" in d.in_consul
         return is_other_error and re.search("Permission denied|Must provide|unknown|[Ii]nvalid|Bad", "".join(texts(d)))
+    if statuses(d) == (400, 500):
+        return "No path to datacenter" in d.in_konsul
+    if statuses(d) == (500, 400):
+        return "boolean expression" in d.in_consul and "?passing" in d.in_konsul
     return statuses(d) in ((403, 400), (403, 500), (400, 403), (500, 403), (403, 404), (403, 409), (404, 403))
 
 
@@ -152,12 +156,22 @@ def query_of_session(d: Difference) -> object:
     return d.where in ("status", "body") and "cannot be bound to a session" in str(d.in_konsul)
 
 
+@known("the id of an unknown query")
+def unknown_query(d: Difference) -> object:
+    return d.konsul.status == 404 and d.where == "status" and asks(d, r"query/<\w+>/") and ever(d, '{"Name": "", .*"Template"')
+
+
 # The form of responses
 
 
 @known("no defined order")
 def order(d: Difference) -> object:
     return d.where.endswith("#order") and asks(d, r"(acl/(tokens|roles|policies)|query|session/(list|node)|agent/health|catalog/services)")
+
+
+@known("`?passing` changes the order")
+def order_of_passing(d: Difference) -> object:
+    return d.where == "body#order" and asks(d, r"health/service/.*passing=(true|&|$)")
 
 
 @known("no network coordinates", "catalog.md")
@@ -215,6 +229,8 @@ def lock_index_reset(d: Difference) -> object:
 
 @known("keeps the old name and tags", changes_state=True)
 def tags_of_checks(d: Difference) -> object:
+    if statuses(d) == (200, 409):
+        return re.search("check .* index is stale", d.in_konsul) and after(d, '"Service": {"Verb": "(set|cas)".*"Check": {"Verb": "[a-z-]*cas"')
     # Konsul also writes the check if the tags change between null and an empty list.
     is_rewritten = d.where.endswith(".ModifyIndex") and d.in_konsul == this_step(d) != d.in_consul
     is_of_check = "CheckID" in d.row and d.row["ServiceID"] and after(d, 'agent/service/register|"Service": ')
@@ -260,7 +276,8 @@ def tagged_addresses_in_txn(d: Difference) -> object:
 
 @known("by its `ID`", changes_state=True)
 def node_by_id(d: Difference) -> object:
-    return asks(d, "txn") and after(d, '"Node": {"Verb": "get", "Node": {(?:(?!"Verb").)*"ID": "[^"]')
+    has_both = after(d, '"Node": {"Verb": "get", "Node": {"Node"(?:(?!"Verb").)*"ID": "[^"]')
+    return asks(d, "txn") and (has_both or after(d, '"Node": {"Verb": "(?!get).*"Verb": "get", "Node": {"ID"'))
 
 
 @known("`cas` of a check", changes_state=True)
@@ -273,9 +290,17 @@ def cas_of_check(d: Difference) -> object:
 def case_on_agent(d: Difference) -> object:
     if d.where.endswith(".Node") and isinstance(d.in_consul, str):
         return d.in_consul.lower() == str(d.in_konsul).lower()
+    if d.where == "body#elements" and asks(d, r"catalog/service/.*Node\+%3D%3D\+h1"):
+        return ever(d, '"H1"') and ever(d, '"h1"')
     if asks(d, "query/Q/"):
         return d.where.endswith(".Service") and d.in_consul == "Q"
     return asks(d, r"agent/health/service/\w+/WEB") and d.consul.status == 404
+
+
+@known("upper and lower case", "catalog.md", changes_state=True)
+def case_of_service_id(d: Difference) -> object:
+    is_unknown = statuses(d) == (500, 200) and re.search("Unknown service '[Ww]eb' for check", d.in_consul)
+    return is_unknown and asks(d, "catalog/register") and ever(d, '"Service(ID)?": "Web"')
 
 
 # Access control
@@ -291,14 +316,38 @@ def case_in_rules(d: Difference) -> object:
     if d.request.token == "root" or not (ever(d, '"(H1|Web|Q)"') or asks(d, ".*/(H1|N1|WEB|Q)")):
         return False
     is_hidden = d.in_consul in (ABSENT, None) or d.where.endswith("#elements") and len(d.in_consul) < len(d.in_konsul)
-    return is_hidden or d.where == "status" and "Permission denied" in texts(d)[0] and d.konsul.status == 200
+    # Without the permission for the host, a deregistration looks for the service or the check.
+    is_denied = re.search("Permission denied|Unknown (service|check) '", texts(d)[0])
+    is_allowed = d.konsul.status == 200 or asks(d, "agent/health/") and d.konsul.status in (429, 503)
+    return is_hidden or d.where == "status" and is_denied and is_allowed
 
 
 @known("both names", changes_state=True)
 def replaced_service(d: Difference) -> object:
     if statuses(d) == (200, 403) and asks(d, "agent/service/register|catalog/register"):
         return after(d, '"CheckID"|"Checks?": .*"Name"')
-    return asks(d, "txn") and statuses(d) == (200, 409) and "Permission denied" in d.in_konsul and after(d, '"(Service|Check)": {"Verb"')
+    is_denied = (statuses(d) == (200, 409) or d.where == "body.Errors[].What") and "Permission denied" in d.in_konsul
+    return asks(d, "txn") and is_denied and d.request.token != "root" and after(d, '"(Service|Check)": {"Verb"')
+
+
+@known("for the id of a service")
+def service_id_in_rules(d: Difference) -> object:
+    if not (asks(d, "catalog/node/") and d.request.token != "root" and re.fullmatch(r"body\.Services\.\w+", d.where)):
+        return False
+    service = d.in_konsul if d.in_consul == ABSENT else d.in_consul
+    return service["ID"] != service["Service"]
+
+
+@known("with a `separator`")
+def shortened_key(d: Difference) -> object:
+    is_list = statuses(d) in ((404, 200), (200, 404)) or d.where == "body#elements"
+    return is_list and asks(d, "kv/.*separator=") and d.request.token != "root"
+
+
+@known("a deleted policy or role")
+def deleted_link(d: Difference) -> object:
+    link = re.match(r"acl/\w+\?(policy|role)=(<\w+>)", d.request.path)
+    return link and d.where == "body#elements" and d.in_konsul == [] and ever(d, f"DELETE acl/{link[1]}/{link[2]}")
 
 
 @known("keeps a repeated identity", changes_state=True)
@@ -333,6 +382,14 @@ def type_of_node(d: Difference) -> object:
     return asks(d, r"\w+\.node\.") and d.consul.status == 0 and not addresses and not d.konsul.body["answer"]
 
 
+@known("ignores a critical check")
+def weight_of_ignored(d: Difference) -> object:
+    if not (asks(d, r".*\.query\.consul\?SRV") and d.where == "body.answer#elements" and ever(d, "IgnoreCheckIDs")):
+        return False
+    in_consul, in_konsul = (sorted(re.sub(r"\(1, \d+,", "", record) for record in records) for records in (d.in_consul, d.in_konsul))
+    return in_consul == in_konsul and all("(1, 0," in record for record in set(d.in_consul) - set(d.in_konsul))
+
+
 @known("prefer the tagged address")
 def tagged_address(d: Difference) -> object:
-    return d.request.method == "DNS" and ever(d, "lan_ipv" if asks(d, r".*\?(SRV|ANY|TXT)") else WRONG_FAMILY)
+    return d.request.method == "DNS" and ever(d, "lan_ipv" if asks(d, r".*\?(SRV|ANY|TXT|CNAME)") else WRONG_FAMILY)

@@ -35,9 +35,10 @@ def expression(dice: Dice, terms: tuple[str, ...]) -> str:
     return dice.pick([one, one, f"not {one}", f"{one} and {other}", f"({one}) or not ({other})"], "Odd == 1", f"{one} and", "")
 
 
-def consistency(dice: Dice) -> str:
+def consistency(dice: Dice, path: str) -> str:
+    """Returns parameters that can follow this path."""
     usual = ["", "", "", "&stale", "&consistent", "&index=1&wait=1ms"]
-    return dice.pick(usual, "&stale&consistent", "&index=x", "&wait=1", "&max_stale=1h")
+    return ("" if "?" in path else "?") + dice.pick(usual, "&stale&consistent", "&index=x", "&wait=1", "&max_stale=1h")
 
 
 def catalog(dice: Dice, node: str) -> Request:
@@ -52,11 +53,12 @@ def catalog(dice: Dice, node: str) -> Request:
         (f"catalog/{dice.pick(['node', 'node-services'])}/{dice.pick([node, node, NODE_IDS[0]], node.upper(), '')}", SERVICE_FILTERS, {}),
         *[(f"health/service/{service}", HEALTH_FILTERS, hosts | {"tag": tag, "passing": passing})] * 3,
         (f"health/checks/{service}", CHECK_FILTERS, hosts),
-        (f"health/node/{node}", CHECK_FILTERS, {}),
+        (f"health/node/{dice.pick([node], NODE_IDS[0])}", CHECK_FILTERS, {}),
         (f"health/state/{dice.pick(['any', 'passing', 'warning', 'critical'], 'odd', 'PASSING', '')}", CHECK_FILTERS, hosts),
     ])
     chosen = {"filter": expression(dice, terms)} if any(terms) else {}
-    return get(path + dice.query(0.25, **parameters, **chosen) + consistency(dice))
+    path += dice.query(0.25, **parameters, **chosen)
+    return get(path + consistency(dice, path))
 
 
 def dns(dice: Dice, node: str) -> Request:
@@ -87,24 +89,24 @@ def of_agent(dice: Dice, host: str) -> Reads:
 def of_keys(dice: Dice) -> Reads:
     key, prefix = dice.pick(KEYS, ""), dice.pick(PREFIXES)
     path = dice.pick([key + dice.query(0.5, raw=""), f"{prefix}?recurse", prefix + dice.query(0.6, separator=dice.pick("/.b")) + "&keys"])
-    return Reads([get("kv/?recurse")], [get(f"kv/{path}{'' if '?' in path else '?'}{consistency(dice)}")])
+    return Reads([get("kv/?recurse")], [get(f"kv/{path}{consistency(dice, path)}")])
 
 
 def of_sessions(dice: Dice) -> Reads:
-    path = dice.pick([f"info/{dice.pick(SESSIONS, '', 'bad')}", f"node/{dice.pick([*HOSTS, *MEMBERS.values()], 'N1', '')}", "list"])
-    return Reads(OF_LOCKS, [get(f"session/{path}?{consistency(dice)}")])
+    path = dice.pick([f"info/{dice.pick(SESSIONS, '', 'bad')}", f"node/{dice.pick([*HOSTS, *MEMBERS.values()], 'N1', '', NODE_IDS[0])}", "list"])
+    return Reads(OF_LOCKS, [get(f"session/{path}{consistency(dice, path)}")])
 
 
 def of_queries(dice: Dice) -> Reads:
     name = dice.pick([*QUERY_NAMES, "<query1>"])
-    execute = f"{name}/execute{dice.query(0.2, near=dice.pick(['_agent', 'h2']), limit=dice.pick([0, 100], 'x', -1))}"
+    options = dice.query(0.2, near=dice.pick(["_agent", "h2"]), limit=dice.pick([0, 100], "x", -1), connect="false")
     other = dice.pick([f"query/{name}/explain", "query/<query1>", "query"])
     record = Request("DNS", f"{dice.pick(QUERY_NAMES)}.query.consul?{dice.pick(['A', 'SRV'])}")
-    return Reads([get("query")], [get(f"query/{execute}"), get(other), record])
+    return Reads([get("query")], [get(f"query/{name}/execute{options}"), get(other), record])
 
 
 def of_acl(dice: Dice, kind: str, name: str) -> Reads:
     lists = {"policy": "acl/policies", "role": "acl/roles", "token": "acl/tokens"}
     other = dice.pick(["acl/token/self", f"acl/{dice.pick(['policy', 'role'])}/name/{dice.pick([name], name.upper())}",
                        f"acl/tokens?{dice.pick(['policy=<policy1>', 'role=<role1>'])}", "acl/roles?policy=<policy1>", "acl/token/<token1>"])
-    return Reads([get(lists[kind]), get(f"acl/{kind}/<{name}>")], [get(other), catalog(dice, "h1")])
+    return Reads([get(lists[kind]), get(f"acl/{kind}/<{name}>")], [get(other + consistency(dice, other)), catalog(dice, "h1")])

@@ -13,7 +13,7 @@ UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 PLACEHOLDER = re.compile(r'"<(index:[^>]*)>"|<([^>]*)>')
 INDEXES_IN_ERROR = re.compile(r"(?<=current modify index )(\d+) != (\d+)")
 UNKNOWN_ID = "99999999-9999-4999-8999-999999999999"
-# The values of these headers are compared. Of the others, only the presence is.
+# The values of these headers are compared. For the opaque ones, only their presence is compared.
 HEADERS = ("content-type", "x-consul-reason", "x-consul-effective-consistency", "x-consul-knownleader")
 OPAQUE_HEADERS = ("x-consul-index", "x-consul-lastcontact", "x-consul-contenthash")
 OPAQUE_MEMBERS = ("CreateTime", "ExpirationTime", "Hash", "ContentHash")
