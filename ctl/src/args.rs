@@ -1,12 +1,8 @@
-//! The command line: global options, and a help text that lists the commands in groups.
+//! The command line: its commands, and a help text that lists them in groups.
 
-use crate::{
-    cmd::Command,
-    duration,
-    server::{self, Server, Source},
-};
+use crate::{cmd::Command, global_options::Global};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
-use std::{fmt::Write as _, time::Duration};
+use std::fmt::Write as _;
 
 /// Groups of commands in the order of `konsulctl --help`: those for daily use first.
 const GROUPS: [(&str, &[&str]); 6] = [
@@ -82,41 +78,6 @@ fn groups(whole: &clap::Command) -> String {
         text.push_str("\n\n");
     }
     text
-}
-
-/// Options of every command.
-#[derive(Debug, clap::Args)]
-pub(crate) struct Global {
-    /// Server to use; repeat the option, or separate servers by commas, to use the first that can be reached [default:
-    /// unix:///run/konsul/admin.sock if this user may open it, else http://127.0.0.1:8500]
-    #[arg(long, global = true, value_name = "URL", value_delimiter = ',', help_heading = "Global options")]
-    server: Vec<Server>,
-    /// How long to wait for an answer
-    #[arg(
-        long,
-        global = true,
-        value_name = "DURATION",
-        default_value = "30s",
-        value_parser = duration::parse,
-        help_heading = "Global options"
-    )]
-    pub(crate) timeout: Duration,
-    /// Print JSON, errors included
-    #[arg(long, global = true, help_heading = "Global options")]
-    pub(crate) json: bool,
-    /// Print all columns of a table, even if the terminal is too narrow
-    #[arg(long, global = true, help_heading = "Global options")]
-    pub(crate) wide: bool,
-}
-
-impl Global {
-    /// Returns the servers to use, at least one, and where they are configured.
-    pub(crate) fn servers(&self) -> anyhow::Result<(Vec<Server>, Source)> {
-        if !self.server.is_empty() {
-            return Ok((self.server.clone(), Source::Flag));
-        }
-        server::usual()
-    }
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests make files and tasks as they like"))]
 
 mod args;
+mod backup_conf;
 mod bearer;
 mod checksum;
 mod child;
@@ -16,9 +17,11 @@ mod duration;
 mod exit;
 mod feed;
 mod file;
+mod global_options;
 mod hcl;
 mod hint;
 mod interrupt;
+mod journal;
 mod json;
 mod output;
 mod path;

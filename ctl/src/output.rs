@@ -1,8 +1,9 @@
 //! The only module that prints: lines and tables for users, or JSON with `--json`.
 //!
-//! Results go to stdout, notes and errors to stderr, progress to stderr and only if that is a terminal.
+//! Results go to stdout, notes and errors to stderr, progress to stderr and only if that is a terminal. A service sends notes
+//! and errors to the journal itself, with their priorities.
 
-use crate::exit::Exit;
+use crate::{exit::Exit, journal};
 use anyhow::Context as _;
 use comfy_table::{Color, ColumnConstraint, ContentArrangement, Table, Width, presets};
 use indicatif::{HumanDuration, ProgressBar, ProgressFinish, ProgressStyle};
@@ -105,10 +106,17 @@ impl Output {
 
     /// Prints a note to stderr. Control characters from a server or a key are escaped.
     pub(crate) fn note(self, text: &str) {
-        if !self.json {
+        if journal::is_connected() {
+            tracing::info!("{}", shown_text(text.as_bytes()));
+        } else if !self.json {
             // If stderr is closed, the error cannot be reported anywhere.
             let _ = writeln!(io::stderr(), "{}", shown_text(text.as_bytes()));
         }
+    }
+
+    /// Prints a note about a failure after which the command continues.
+    pub(crate) fn warn(self, text: &str) {
+        if journal::is_connected() { tracing::warn!("{}", shown_text(text.as_bytes())) } else { self.note(text) }
     }
 
     /// Prints what the program is waiting for. Only at a terminal.
@@ -138,8 +146,12 @@ impl Output {
         } else {
             format!("{}: {}", error_prefix(std::env::args_os().next()), shown_text(text.as_bytes()))
         };
-        // If stderr is closed, the error cannot be reported anywhere.
-        let _ = writeln!(io::stderr(), "{line}");
+        if journal::is_connected() {
+            tracing::error!("{line}");
+        } else {
+            // If stderr is closed, the error cannot be reported anywhere.
+            let _ = writeln!(io::stderr(), "{line}");
+        }
     }
 
     /// Prints the end of one step of a long operation: the text that `text` returns, or one line of JSON with the step's name.

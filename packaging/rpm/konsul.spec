@@ -22,7 +22,7 @@ Vendor:         Konsul
 Requires:       systemd >= 252
 # For the first script. The package is shadow-utils on Fedora and RHEL, and shadow on openSUSE.
 Requires(pre):  /usr/sbin/useradd
-Suggests:       age
+Recommends:     age
 
 %description
 Konsul stores configuration, finds services and holds locks, for operators of

@@ -11,7 +11,7 @@ setup_file() {
   UNITS="konsul.service konsul-http.socket konsul-https.socket konsul-rpc.socket konsul-dns.socket konsul-admin.socket"
   TIMERS="konsul-backup.timer konsul-verify.timer"
   export UNITS TIMERS
-  hosts_user "$REPO/README.md" "$REPO/daemon/docs/operate.md"
+  hosts_user "$REPO/README.md" "$REPO/daemon/docs/operate.md" "$REPO/runbooks/secure-cluster.md"
 }
 
 tells_its_part() { [[ $(documented "$1" "systemctl status konsul") =~ Status:.*(leader|follower).*term ]]; }
@@ -42,6 +42,10 @@ metric() { on "$1" konsulctl metrics | sed --quiet "s/^konsul_backup_$2{.*} //p"
 has_metric() { [[ -n $(metric "$1" "$2") ]]; }
 
 archives_of() { on "$1" find /var/lib/konsul-backup -name '*.kbs'; }
+
+has_no_failure() { [[ $(on "$1" konsulctl snapshot status --json | jq '.failures | length') == 0 ]]; }
+
+has_logged_error() { on "$1" journalctl --priority=err --unit="$2" --output=cat | grep "$3"; }
 
 has_lines() { [[ $(wc --lines <"$1") -ge $2 ]]; }
 
@@ -133,7 +137,8 @@ make_rpm() {
   on "$leader" sh -c 'echo KONSUL_BACKUP_TO=/etc >>/etc/konsul/backup.conf'
   run on "$leader" systemctl start konsul-backup.service
   [[ $status -ne 0 ]]
-  on "$leader" journalctl --unit=konsul-backup.service --output=cat | grep 'Error: make /etc'
+  wait_until "the journal has the failure" 10 has_logged_error "$leader" konsul-backup.service 'Error: make /etc'
+  on "$leader" konsulctl snapshot status | grep "saved on n$leader, since .*: make /etc"
   on "$leader" konsulctl metrics | grep '^konsul_backup_failures_total{.*kind="base".*} 1$'
   # One line is enough to use another folder, and the restart takes effect without waiting for the next attempt.
   on "$leader" sed --in-place 's:^KONSUL_BACKUP_TO=.*:KONSUL_BACKUP_TO=/srv/backups:' /etc/konsul/backup.conf
@@ -141,6 +146,39 @@ make_rpm() {
   [[ $(on "$leader" find /srv/backups -name '*.kbs' -user konsul | wc --lines) -ge 1 ]]
   on "$leader" sed --in-place '/^KONSUL_BACKUP_TO=/d' /etc/konsul/backup.conf
   on "$leader" systemctl restart konsul-backup.service konsul-archive.service
+  has_no_failure "$leader"
+  # With a wrong option, the command cannot report anything itself.
+  on "$leader" sh -c 'echo KONSUL_VERIFY_OPTIONS=--identiy /key >>/etc/konsul/backup.conf'
+  run on "$leader" systemctl start konsul-verify.service
+  on "$leader" konsulctl snapshot status | grep "verified on n$leader, since .*unexpected argument '--identiy'"
+  on "$leader" sed --in-place '/^KONSUL_VERIFY_OPTIONS=/d' /etc/konsul/backup.conf
+  on "$leader" systemctl reset-failed konsul-verify.service
+  on "$leader" konsulctl snapshot report verified --resolved
+  has_no_failure "$leader"
+}
+
+@test "Secure a cluster: backups are encrypted and tested without the private key, and the service sends the test message" {
+  local leader recipient archive
+  leader=$(leader_host)
+  recipient=$(documented "$leader" "age-keygen -o konsul-backup.key" 2>&1 | sed --quiet 's/^Public key: //p')
+  on "$leader" cp --archive /etc/konsul/backup.conf /root/backup.conf
+  printf '%s\n' "KONSUL_BACKUP_OPTIONS=--recipient $recipient" KONSUL_NOTIFY_TO=mailto:ops@example.net |
+    on "$leader" tee --append /etc/konsul/backup.conf
+  # shellcheck disable=SC2016 # a script
+  on "$leader" install /dev/stdin /usr/sbin/sendmail <<<'#!/bin/sh
+cat >"$STATE_DIRECTORY/mail"'
+  documented "$leader" "sudo chmod 600 /etc/konsul/backup.conf"
+  documented "$leader" "sudo systemctl restart konsul-archive konsul-notify"
+  documented "$leader" "sudo konsulctl notify --test"
+  on "$leader" grep ops@example.net /var/lib/konsul-notify/mail
+  archive=$(documented "$leader" "sudo konsulctl snapshot backup" | sed --quiet 's/^Saved as \(.*\.age\), verified .*/\1/p')
+  on "$leader" konsulctl snapshot verify "$archive" --identity /home/alice/konsul-backup.key
+  on "$leader" systemctl restart konsul-verify.service
+  on "$leader" journalctl --unit=konsul-verify.service --output=cat | grep "verified by a test restore, and encrypted"
+  has_no_failure "$leader"
+  on "$leader" mv /root/backup.conf /etc/konsul/backup.conf
+  on "$leader" systemctl restart konsul-archive.service konsul-notify.service
+  on "$leader" rm /usr/sbin/sendmail
 }
 
 @test "runbooks: their commands for hosts that have the packages" {

@@ -35,16 +35,6 @@ pub(crate) fn read_text(path: &str) -> anyhow::Result<String> {
     decoded(&read(path)?).with_context(|| format!("read {}", shown(path)))
 }
 
-/// The settings of the services for backups and notifications.
-pub(crate) const SERVICE_SETTINGS: &str = "/etc/konsul/backup.conf";
-
-/// Returns a value of such settings as systemd reads it.
-pub(crate) fn setting(settings: &str, name: &str) -> Option<String> {
-    let value =
-        |line: &str| Some(line.trim().strip_prefix(name)?.strip_prefix('=')?.trim().trim_matches('"').to_owned());
-    settings.lines().filter_map(value).next_back()
-}
-
 /// Removes a file, if it exists.
 pub(crate) fn remove(path: &Path) -> anyhow::Result<()> {
     match fs::remove_file(path) {

@@ -279,3 +279,18 @@ fn objects_in_a_bucket_are_never_overwritten_and_are_removed_one_by_one() {
     assert_eq!(left.len(), 1, "{left:?}");
     assert!(left[0].contains("0000007-"), "{left:?}");
 }
+
+#[test]
+fn a_command_finds_the_bucket_and_its_keys_in_the_settings_of_the_services() {
+    let scene = Scene::of(Peculiarity::NoConditions, b"an archive".to_vec());
+    assert_code(&scene.run(&SAVE), 0);
+    let settings = "KONSUL_BACKUP_TO=s3://backups/konsul\nAWS_ACCESS_KEY_ID=key\nAWS_SECRET_ACCESS_KEY='secret'\n";
+    std::fs::write(scene.dir.path().join("backup.conf"), settings).expect("write");
+    let mut command = konsulctl(&scene.server, scene.dir.path());
+    command.env_clear().env("CREDENTIALS_DIRECTORY", scene.dir.path()).env("AWS_REGION", "us-east-1");
+    // Even if the file were ignored, every request would go to the fake store.
+    command.envs(["AWS_ENDPOINT_URL", "AWS_EC2_METADATA_SERVICE_ENDPOINT"].map(|name| (name, &scene.store.url)));
+    let output = command.args(["snapshot", "list"]).output().expect("run konsulctl");
+    assert_code(&output, 0);
+    assert!(stdout(&output).contains("s3://backups/konsul/"), "{}", stdout(&output));
+}

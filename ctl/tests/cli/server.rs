@@ -150,6 +150,7 @@ impl State {
             _ if failed => {}
             BackupKind::Saved => self.backups.saved = Some(done),
             BackupKind::Verified => self.backups.verified = Some(done),
+            BackupKind::Log | BackupKind::Settings => {}
         }
     }
 

@@ -116,9 +116,15 @@ pub struct VerifyAnswer {
 pub struct BackupReport {
     /// The operation on the archive.
     pub kind: BackupKind,
-    /// Whether the operation failed. The answering node counts the failure, with or without a leader, and ignores the other fields.
+    /// Whether the operation failed. The answering node counts the failure, with or without a leader, and ignores the numbers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failed: bool,
+    /// The reason of the failure. A failure with a reason is a problem of the answering node until the operation succeeds.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub cause: String,
+    /// Whether the report only ends such a problem. The numbers are then ignored.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub resolved: bool,
     /// The log index of the archive.
     pub index: u64,
     /// The size of the archive in bytes.
@@ -126,12 +132,13 @@ pub struct BackupReport {
     /// The duration in milliseconds.
     #[serde(default)]
     pub took_ms: u64,
-    /// Whether the archive was stored in the cluster's backup location, where programs look for the newest one, and not in another file.
+    /// Whether the archive is in the cluster's backup location, where programs look for the newest one, and not in another file. A success
+    /// there ends the failures there of all nodes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub on_shelf: bool,
 }
 
-/// An operation on an archive.
+/// An operation of the services for backups.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum BackupKind {
@@ -140,6 +147,25 @@ pub enum BackupKind {
     Saved,
     /// The archive was verified by restoring it into an empty state.
     Verified,
+    /// The log is archived. Only a failure and its end are reported.
+    Log,
+    /// The settings were read. Only a mistake and its end are reported.
+    Settings,
+}
+
+impl BackupKind {
+    /// Every kind.
+    pub const ALL: [BackupKind; 4] = [BackupKind::Saved, BackupKind::Verified, BackupKind::Log, BackupKind::Settings];
+
+    /// Returns the spelling in the API.
+    pub fn word(self) -> &'static str {
+        match self {
+            BackupKind::Saved => "saved",
+            BackupKind::Verified => "verified",
+            BackupKind::Log => "log",
+            BackupKind::Settings => "settings",
+        }
+    }
 }
 
 /// `GET /v1/cluster/backup`, and the answer to a report.
@@ -152,6 +178,22 @@ pub struct BackupStatus {
     /// The last archive that was stored in the cluster's backup location.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_shelf: Option<BackupDone>,
+    /// The operations that have failed, and have not succeeded since.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failures: Vec<BackupFailure>,
+}
+
+/// An operation that has failed on a member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupFailure {
+    /// The operation.
+    pub kind: BackupKind,
+    /// The name of the member.
+    pub node: String,
+    /// The time of the first failure: RFC 3339, UTC.
+    pub since: String,
+    /// The reason of the last one.
+    pub cause: String,
 }
 
 /// A completed operation on an archive.

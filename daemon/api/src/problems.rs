@@ -116,7 +116,7 @@ pub enum ProblemKind {
     Host,
     /// A certificate ends soon.
     Certificate,
-    /// A backup or its test is overdue.
+    /// A backup or its test has failed or is overdue, or the log is not archived.
     Backup,
     /// A host or a service is in maintenance.
     Maintenance,

@@ -65,46 +65,60 @@ struct Last {
 fields!(Last { saved, verified });
 
 impl Last {
-    /// Reads a record from a view, with the index of its last change.
-    fn read(view: &View, key: &[u8]) -> Result<(Last, u64), StateError> {
-        let Some((record, index)) = view.record(key)? else { return Ok((Last::default(), 0)) };
-        let last = decode_versioned(VERSION, "report of backups", record);
-        let last = last.map_err(|source| StateError::Record { table: "records", source })?;
-        Ok((last, index.get()))
+    fn decoded(record: Option<&[u8]>) -> Result<Last, StateError> {
+        let Some(record) = record else { return Ok(Last::default()) };
+        decode_versioned(VERSION, "report of backups", record)
+            .map_err(|source| StateError::Record { table: "records", source })
+    }
+
+    fn read(view: &View, key: &[u8]) -> Result<Last, StateError> {
+        Last::decoded(view.record(key)?.map(|(record, _)| record))
     }
 }
 
 impl Reported {
     /// Reads the last reports from a view.
     pub fn of(view: &View) -> Result<Reported, StateError> {
-        let (Last { saved, verified }, _) = Last::read(view, KEY)?;
-        let (Last { saved: on_shelf, .. }, _) = Last::read(view, SHELF_KEY)?;
+        let Last { saved, verified } = Last::read(view, KEY)?;
+        let Last { saved: on_shelf, .. } = Last::read(view, SHELF_KEY)?;
         Ok(Reported { saved, verified, on_shelf })
     }
 }
 
 /// Records a backup or a verification.
-pub async fn report(
-    consensus: &Consensus,
-    kind: BackupKind,
-    done: Done,
-    on_shelf: bool,
-) -> Result<Reported, ReportError> {
-    if on_shelf {
-        write(consensus, SHELF_KEY, BackupKind::Saved, done).await?;
+pub async fn report(consensus: &Consensus, kind: BackupKind, done: Done, on_shelf: bool) -> Result<(), ReportError> {
+    if on_shelf && kind == BackupKind::Saved {
+        write(consensus, SHELF_KEY, kind, done).await?;
     }
-    write(consensus, KEY, kind, done).await?;
-    Ok(Reported::of(&consensus.state().view()?)?)
+    write(consensus, KEY, kind, done).await
 }
 
 async fn write(consensus: &Consensus, key: &[u8], kind: BackupKind, done: Done) -> Result<(), ReportError> {
-    for _ in 0..ATTEMPTS_MAX {
-        let (mut last, index) = Last::read(&consensus.state().view()?, key)?;
+    let change = |record: Option<&[u8]>| {
+        let mut last = Last::decoded(record)?;
         match kind {
             BackupKind::Saved => last.saved = Some(done),
             BackupKind::Verified => last.verified = Some(done),
         }
-        let value = encode_versioned(VERSION, &last);
+        Ok(Some(encode_versioned(VERSION, &last)))
+    };
+    update(consensus, key, change).await
+}
+
+/// Replaces a record by the result of `change`, unless that is `None`. Begins again if another report has changed the record first.
+pub(super) async fn update(
+    consensus: &Consensus,
+    key: &[u8],
+    change: impl Fn(Option<&[u8]>) -> Result<Option<Vec<u8>>, StateError>,
+) -> Result<(), ReportError> {
+    let prepare = || {
+        let view = consensus.state().view()?;
+        let record = view.record(key)?;
+        let index = record.map_or(0, |(_, index)| index.get());
+        Ok::<_, StateError>(change(record.map(|(record, _)| record))?.map(|value| (value, index)))
+    };
+    for _ in 0..ATTEMPTS_MAX {
+        let Some((value, index)) = prepare()? else { return Ok(()) };
         let written = consensus.propose(&WriteRecord { key, value: &value, index }).await?;
         // This node may not have applied the write yet, nor a concurrent report that came first.
         tokio::time::timeout(LOOK, consensus.watches().applied_at_least(written.index)).await.unwrap_or(());

@@ -6,7 +6,7 @@ use super::raw::Raw;
 use super::settings::{Given, Origin, Problem};
 
 /// Variables of konsulctl and of the units for backups and notifications, which may be set in the same environment.
-const OF_OTHER_PROGRAMS: [&str; 12] = [
+const OF_OTHER_PROGRAMS: [&str; 15] = [
     "KONSUL_HTTP_ADDR",
     "KONSUL_HTTP_TOKEN",
     "KONSUL_CACERT",
@@ -15,6 +15,9 @@ const OF_OTHER_PROGRAMS: [&str; 12] = [
     "KONSUL_BACKUP_TO",
     "KONSUL_BACKUP_OPTIONS",
     "KONSUL_BACKUP_KEEP",
+    "KONSUL_BACKUP_OWN_COPY",
+    "KONSUL_ARCHIVE_KEEP",
+    "KONSUL_ARCHIVE_OPTIONS",
     "KONSUL_VERIFY_OPTIONS",
     "KONSUL_NOTIFY_TO",
     "KONSUL_NOTIFY_FORMAT",

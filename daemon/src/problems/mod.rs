@@ -6,6 +6,7 @@
 //! limits are those of the alerts in `grafana/alerts`.
 
 mod answer;
+mod backups;
 mod catalog;
 mod cluster;
 mod disks;
@@ -15,7 +16,7 @@ mod split;
 mod tests;
 
 use crate::acl::{Guard, Sight, shown_mode};
-use crate::backup::{Done, Reported};
+use crate::backup::{Done, Reported, failures};
 use crate::cluster::datacenter::MemberDatacenter;
 use crate::raft::DiskReport;
 use answer::{Answer, Gaps, SERVICES};
@@ -93,6 +94,7 @@ fn everything(view: &View, facts: &Facts, reported: &Reported) -> Result<Vec<Pro
     found.extend(split::find(view)?);
     found.extend(settings::other_datacenters(&facts.datacenters));
     found.extend(cluster::backups(reported, times));
+    found.extend(backups::failed_jobs(failures(view)?, &status.members));
     found.extend(notifications.and_then(|record| cluster::messages(record.value, *now_ms)));
     found.extend(certificates.problems(&status.node.name, *now_ms));
     Ok(found)

@@ -17,6 +17,7 @@ mod attacks;
 mod authority;
 mod autopilot;
 mod backup;
+mod backup_jobs;
 mod bucket;
 mod by_domain;
 mod crash;

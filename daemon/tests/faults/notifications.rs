@@ -1,5 +1,6 @@
 //! `konsulctl notify` on every server of a cluster: a webhook gets each message once, whatever happens to servers and to the webhook.
 
+use crate::backup_jobs::{FOLLOW, Host, wait_problems};
 use crate::support::agents::register;
 use crate::support::ask;
 use crate::support::wait::so;
@@ -189,6 +190,32 @@ fn every_failure_and_its_end_are_announced_once() {
         assert!(line.contains("notify") && !line.contains(SECRET), "{line}");
     }
     assert_eq!(webhook.announced(), [""; 0]);
+}
+
+#[test]
+fn the_service_sends_a_test_message_and_announces_a_backup_destination_that_is_not_writable() {
+    let cluster = Cluster::start(1);
+    let (node, webhook) = (&cluster.nodes[0], Webhook::start());
+    let settings = format!("KONSUL_NOTIFY_TO=http://{}/hook\nKONSUL_NOTIFY_AFTER=1s", webhook.at);
+    let host = Host::new(&cluster, node, &settings);
+    let _services = [host.start("notify"), host.start(FOLLOW)];
+    wait_until("the service sends the test message", || {
+        let output = host.run("notify --test");
+        so(output.status.success() && output.stderr.is_empty(), format!("{output:?}"))
+    });
+    webhook.received.lock().unwrap().clear();
+    host.configure(&format!("{settings}\nKONSUL_NOTIFY_FORMAT=chat"));
+    let stale = host.run("notify --test");
+    assert!(String::from_utf8_lossy(&stale.stderr).contains("systemctl restart konsul-notify"), "{stale:?}");
+
+    wait_until("there is an archive", || so(host.files().iter().any(|file| file.ends_with(".kbs")), "none"));
+    host.break_destination();
+    konsulctl::done(node, "kv put color blue");
+    let id = format!("backup-log/{}", node.name);
+    assert_eq!(wait_problems(node, &[&id]).headline, format!("The log is not archived on {}", node.name));
+    webhook.wait(&[&format!("failed {id}")]);
+    host.mend_destination();
+    webhook.wait(&[&format!("ended {id}")]);
 }
 
 #[test]

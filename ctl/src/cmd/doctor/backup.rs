@@ -1,15 +1,14 @@
 //! Checks the backups of this host: the settings that systemd reads, and the period of which every moment can be restored.
 
-use super::finding::{AS_ROOT, Finding, ok, unknown, warning};
+use super::finding::{AS_ROOT, Finding, ok, problem, unknown, warning};
 use crate::{
-    cmd::snapshot::{DEFAULT_PLACE, Span, is_nearly_full, span_in},
+    backup_conf::{Access, BACKUP_OWN_COPY, BackupConf, FILE},
+    cmd::snapshot::{DEFAULT_PLACE, Location, Recipients, Span, is_nearly_full, mistakes, span_in},
     context::Context,
     duration::now_ms,
-    file::{setting, text_file},
     output,
 };
-use konsul_api::{cluster::ClusterStatus, text, time::rfc3339};
-use std::path::{Path, PathBuf};
+use konsul_api::{cluster::ClusterStatus, time::rfc3339};
 
 const CHECK: &str = "backups";
 /// If the log ends earlier than this although the cluster has written since, the service does not keep it.
@@ -21,25 +20,37 @@ const STOPPED: &str = "run: systemctl start konsul-archive; for the reason, see:
 const FULL: &str =
     "the disk of the backups is nearly full: free space there, or set KONSUL_ARCHIVE_KEEP in /etc/konsul/backup.conf";
 
-/// Returns the directory of the backups, or `None` if they are in a bucket.
-fn directory(settings: &str) -> Option<PathBuf> {
-    let place = setting(settings, "KONSUL_BACKUP_TO").unwrap_or_else(|| DEFAULT_PLACE.to_owned());
-    (!place.contains("://")).then(|| place.into())
+fn destination(conf: &BackupConf) -> Location {
+    Location::configured(conf).unwrap_or_else(|| Location::Path(DEFAULT_PLACE.into()))
 }
 
 /// Reports the period of which every moment can be restored from the directory of this host. Returns `None` if there is no directory, or no
 /// cluster yet.
-pub(super) async fn moments(file: &Path, context: &Context) -> Option<Finding> {
-    let dir = directory(&text_file(file).unwrap_or_default()).filter(|dir| dir.exists())?;
-    let status: ClusterStatus = context.client.get("/v1/cluster/status").await.ok()?;
+pub(super) async fn moments(conf: &BackupConf, context: &Context) -> Option<Finding> {
+    let destination = destination(conf);
+    let dir = destination.path().filter(|dir| dir.exists())?;
+    let mut status: ClusterStatus = context.client.get("/v1/cluster/status").await.ok()?;
     if status.cluster_id.is_empty() {
         return None;
     }
-    let span = match span_in(&dir, &status.cluster_id) {
+    if conf.has_own_copy() {
+        // This host has to keep the log, whichever node leads.
+        status.leader = None;
+    } else if conf.access == Access::Read && status.members.iter().any(|one| one.id == status.node.id && !one.voter) {
+        let remedy = format!(
+            "in a second site, set {BACKUP_OWN_COPY}=yes in {FILE}, then run: systemctl restart konsul-archive"
+        );
+        return Some(warning(
+            CHECK,
+            "this host has no vote and saves no backups, so all are lost with the voters",
+            remedy,
+        ));
+    }
+    let span = match span_in(dir, &status.cluster_id) {
         Ok(span) => span,
         Err(error) => return Some(unknown(CHECK, format!("{error:#}"), AS_ROOT)),
     };
-    let remedy = if is_nearly_full(&dir) { FULL } else { STOPPED };
+    let remedy = if is_nearly_full(dir) { FULL } else { STOPPED };
     Some(judged(span, &status, now_ms(), remedy))
 }
 
@@ -68,52 +79,64 @@ fn judged(span: Option<Span>, status: &ClusterStatus, now_ms: u64, remedy: &str)
     }
 }
 
-/// Reports a file that systemd reads differently than an editor shows it.
-pub(super) fn look(file: &Path) -> Option<Finding> {
-    let bytes = std::fs::read(file).ok()?;
-    if text::to_utf8(&bytes).is_ok_and(|read| read == bytes) {
-        return None;
-    }
-    let found =
-        format!("{} begins with a byte order mark, or is in UTF-16: systemd ignores settings in it", file.display());
-    Some(warning(CHECK, found, "save it as UTF-8 without a byte order mark; backups may go elsewhere until then"))
-}
-
-/// Reports whether others who get the backups can read the keys in them. Returns `None` on a host without the package.
-pub(super) fn encryption(file: &Path) -> Option<Finding> {
-    const CHECK: &str = "encryption of backups";
-    match text_file(file) {
-        Ok(settings) if has_recipient(&settings) => Some(ok(CHECK, "on")),
-        Ok(_) => {
-            let how = "--recipient in KONSUL_BACKUP_OPTIONS encrypts them";
-            Some(ok(CHECK, format!("off: whoever gets a backup can read every key; {how}")))
+/// Reports the backup destination, and each mistake in the settings. Returns nothing on a host without the package.
+pub(super) fn settings(conf: &BackupConf) -> Vec<Finding> {
+    const CHECK: &str = "backup settings";
+    const REMEDY: &str = "correct the file, then run: systemctl restart konsul-archive konsul-notify";
+    match conf.access {
+        Access::Missing => Vec::new(),
+        Access::Denied => vec![unknown(CHECK, format!("this user may not read {FILE}"), AS_ROOT)],
+        Access::Read => {
+            let wrong = mistakes(conf).into_iter().map(|mistake| problem(CHECK, format!("{FILE}: {mistake}"), REMEDY));
+            wrong.chain([ok(CHECK, format!("backups go to {}", destination(conf)))]).collect()
         }
-        Err(_) if !file.exists() => None,
-        Err(error) => Some(unknown(CHECK, format!("{error:#}"), AS_ROOT)),
     }
 }
 
-fn has_recipient(settings: &str) -> bool {
-    setting(settings, "KONSUL_BACKUP_OPTIONS").is_some_and(|options| options.contains("--recipient"))
+/// Reports whether others who get the backups can read the keys in them, and whether the encryption works.
+pub(super) fn encryption(conf: &BackupConf) -> Option<Finding> {
+    const CHECK: &str = "encryption of backups";
+    let recipients = Recipients::configured(conf);
+    (conf.access == Access::Read).then(|| {
+        if recipients.is_nobody() {
+            let how = "--recipient in KONSUL_BACKUP_OPTIONS encrypts them";
+            return ok(CHECK, format!("off: a backup reveals every key; {how}"));
+        }
+        match recipients.check() {
+            Ok(()) => ok(CHECK, "on"),
+            Err(error) => {
+                problem(CHECK, format!("{error:#}"), format!("install age, or correct the recipients in {FILE}"))
+            }
+        }
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cmd::doctor::finding::Verdict;
 
     #[test]
     fn backups_are_encrypted_if_the_last_options_name_a_recipient() {
-        assert!(has_recipient("KONSUL_BACKUP_OPTIONS=--keep 3\nKONSUL_BACKUP_OPTIONS=\"--recipient age1x\"\n"));
+        let has_recipient = |file: &str| !Recipients::configured(&BackupConf::parse(file.as_bytes())).is_nobody();
+        assert!(has_recipient("KONSUL_BACKUP_OPTIONS=--keep 3\nKONSUL_BACKUP_OPTIONS = \"--recipient age1x\"\n"));
         assert!(!has_recipient("KONSUL_BACKUP_OPTIONS=--recipient age1x\nKONSUL_BACKUP_OPTIONS=--keep 3\n"));
         assert!(!has_recipient("#KONSUL_BACKUP_OPTIONS=--recipient age1x\n"));
     }
 
     #[test]
-    fn the_directory_is_that_of_the_last_setting() {
-        let directory = |settings| directory(settings).map(|dir| dir.display().to_string());
-        assert_eq!(directory("#KONSUL_BACKUP_TO=/x\n").as_deref(), Some(DEFAULT_PLACE));
-        assert_eq!(directory("KONSUL_BACKUP_TO=/x\nKONSUL_BACKUP_TO=\"/mnt/b\"\n").as_deref(), Some("/mnt/b"));
-        assert_eq!(directory("KONSUL_BACKUP_TO=s3://b/x\n"), None);
+    fn a_private_key_as_the_recipient_is_a_problem_and_is_not_shown() {
+        let conf = BackupConf::parse(b"KONSUL_BACKUP_OPTIONS=--recipient AGE-SECRET-KEY-1XYZZY");
+        let finding = encryption(&conf).expect("a finding");
+        assert!(finding.verdict == Verdict::Problem && !finding.found.contains("XYZZY"), "{finding:?}");
+    }
+
+    #[test]
+    fn the_destination_is_that_of_the_last_setting() {
+        let destination = |file: &str| destination(&BackupConf::parse(file.as_bytes())).to_string();
+        assert_eq!(destination("#KONSUL_BACKUP_TO=/x\n"), DEFAULT_PLACE);
+        assert_eq!(destination("KONSUL_BACKUP_TO=/x\nKONSUL_BACKUP_TO=\"/mnt/b\"\n"), "/mnt/b");
+        assert_eq!(destination("KONSUL_BACKUP_TO=s3://b/x\n"), "s3://b/x");
     }
 
     #[test]
@@ -131,16 +154,15 @@ mod tests {
 
     #[test]
     fn settings_that_systemd_does_not_understand_are_named() {
-        let dir = tempfile::tempdir().expect("directory");
-        let file = dir.path().join("backup.conf");
-        assert_eq!(look(&file), None);
+        assert_eq!(settings(&BackupConf::default()), []);
         for (bytes, is_named) in [
             (&b"KONSUL_BACKUP_TO=/mnt\r\n"[..], false),
             (b"\xef\xbb\xbfKONSUL_BACKUP_TO=/mnt\n", true),
+            (b"export KONSUL_BACKUP_TO=/mnt\n", true),
             (b"\xff\xfeK\0=\0", true),
         ] {
-            std::fs::write(&file, bytes).expect("write");
-            assert_eq!(look(&file).is_some(), is_named, "{bytes:?}");
+            let findings = settings(&BackupConf::parse(bytes));
+            assert_eq!(findings.iter().any(|finding| finding.verdict == Verdict::Problem), is_named, "{bytes:?}");
         }
     }
 }

@@ -15,14 +15,14 @@ mod net;
 mod notifications;
 mod settings;
 
-use crate::{context::Context, duration::now_ms, exit::Exit, file::SERVICE_SETTINGS, output};
+use crate::{backup_conf::BackupConf, context::Context, duration::now_ms, exit::Exit, output};
 use agent::Node;
 use finding::{Finding, Verdict};
 use host::Process;
 use konsul_api::text::{shown_name, shown_text};
 use serde::Serialize;
 use settings::Settings;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// `konsulctl doctor`.
 #[derive(Debug, clap::Args)]
@@ -53,18 +53,18 @@ struct Report {
 pub(crate) async fn run(doctor: &Doctor, context: &Context) -> anyhow::Result<Exit> {
     let (settings, of_settings) = Settings::ask(doctor.config.as_deref());
     let mut findings = vec![of_settings];
-    let file = Path::new(SERVICE_SETTINGS);
+    let conf = BackupConf::of_file();
     let node = agent::look(context).await;
     let is_agent = matches!(node, Node::Agent(_));
     let answers = !matches!(node, Node::Silent(_));
     if !is_agent {
         // An agent stores no data of the cluster.
         findings.extend(disk::look(&settings));
-        findings.extend(backup::look(file));
-        findings.extend(backup::encryption(file));
+        findings.extend(backup::settings(&conf));
+        findings.extend(backup::encryption(&conf));
     }
     if matches!(node, Node::Server) {
-        findings.extend(backup::moments(file, context).await);
+        findings.extend(backup::moments(&conf, context).await);
         findings.extend(notifications::look(context).await);
     }
     findings.extend(host::look(&settings, Process::find(&settings).as_ref()));

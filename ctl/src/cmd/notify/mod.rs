@@ -11,12 +11,14 @@ mod observer;
 mod outage;
 mod record;
 mod settings;
+mod test_socket;
 
 use crate::{
+    backup_conf::{Access, BackupConf, FILE, NOTIFY_TO},
     context::Context,
     duration::now_ms,
     exit::{Exit, unmet},
-    file::SERVICE_SETTINGS,
+    journal,
     server::host_name,
 };
 use anyhow::bail;
@@ -36,6 +38,8 @@ use record::{Attempt, Record, Stored};
 use settings::Settings;
 use std::{
     collections::BTreeSet,
+    convert::Infallible,
+    env,
     time::{Duration, Instant},
 };
 
@@ -56,12 +60,12 @@ works again, and one when the cluster has no leader: see `konsul.service(8)`. Th
 /etc/konsul/backup.conf:
   KONSUL_NOTIFY_TO      address of a webhook, or mailto:NAME@HOST
   KONSUL_NOTIFY_FORMAT  json, chat ({\"text\": \"…\"}), teams or text [default: json]
-  KONSUL_NOTIFY_AFTER   how long a problem must last [default: 5m]
+  KONSUL_NOTIFY_AFTER   how long a problem must last; a failed backup is sent after at most 30s [default: 5m]
 
 Examples:
   sudo konsulctl notify --test")]
 pub(crate) struct Notify {
-    /// Send a test message, and print the answer of the receiver
+    /// Let the service send a test message, and print the answer of the receiver
     #[arg(long)]
     test: bool,
 }
@@ -82,36 +86,67 @@ pub(crate) struct Condition {
 pub(crate) async fn condition(context: &Context) -> Option<Condition> {
     let record = Stored::read(&context.client).await.ok()?.record;
     Some(Condition {
-        is_set: Settings::read().map(|settings| settings.is_some()),
+        is_set: Settings::of(&BackupConf::read()).map(|settings| settings.is_some()),
         waiting: record.waiting(),
         since_ms: record.first().map_or(0, |message| message.time),
         notifying: record.notifying(now_ms()),
     })
 }
 
+/// Checks the settings of notifications.
+pub(crate) fn check_settings(conf: &BackupConf) -> anyhow::Result<()> {
+    Settings::of(conf).map(drop)
+}
+
 pub(crate) async fn run(args: &Notify, context: &Context) -> anyhow::Result<Exit> {
-    let Some(settings) = Settings::read()? else {
-        let why = format!("KONSUL_NOTIFY_TO is not set in {SERVICE_SETTINGS}");
-        if args.test {
-            return Err(unmet(why));
+    journal::connect("notify");
+    let conf = BackupConf::read();
+    let Some(settings) = Settings::of(&conf)? else {
+        let why = format!("{NOTIFY_TO} is not set in {FILE}");
+        if !args.test {
+            context.output.note(&format!("Nothing to do: {why}"));
+            return Ok(Exit::Done);
         }
-        context.output.note(&format!("Nothing to do: {why}"));
-        return Ok(Exit::Done);
+        return Err(unmet(match (conf.access, conf.mistakes.first()) {
+            (Access::Denied, _) => format!("only root may read {FILE}; run this with sudo"),
+            (Access::Missing | Access::Read, Some(mistake)) => format!("{why}; {mistake}"),
+            (Access::Missing | Access::Read, None) => why,
+        }));
     };
     if args.test {
-        let found: Result<Problems, _> = context.client.get(PROBLEMS).await;
-        let cluster = found.map_or_else(|_error| "no answer of the cluster".to_owned(), |found| found.cluster.name);
-        let answer = settings.send(&Message::test(&cluster, now_ms())).await?;
-        context.output.line(shown_text(answer.as_bytes()))?;
-        return Ok(Exit::Done);
+        return test(&settings, context).await;
     }
+    let listener = test_socket::listen()?;
+    tokio::select! {
+        never = test_socket::serve(listener, &settings) => match never {},
+        never = Box::pin(observe(&settings, context)) => match never {},
+    }
+}
+
+async fn test(settings: &Settings, context: &Context) -> anyhow::Result<Exit> {
+    let found: Result<Problems, _> = context.client.get(PROBLEMS).await;
+    let cluster = found.map_or_else(|_error| "no answer of the cluster".to_owned(), |found| found.cluster.name);
+    // The service knows nothing about a receiver in the environment of this command.
+    let of_service = if env::var_os(NOTIFY_TO).is_some() { None } else { test_socket::ask(&cluster, settings).await? };
+    let answer = match of_service {
+        Some(answer) => answer,
+        None => {
+            context.output.note("Note: this command sends the message itself, so konsul-notify.service is not tested");
+            settings.send(&Message::test(&cluster, now_ms())).await?
+        }
+    };
+    context.output.line(shown_text(answer.as_bytes()))?;
+    Ok(Exit::Done)
+}
+
+async fn observe(settings: &Settings, context: &Context) -> Infallible {
     let pause = (settings.after / 4).clamp(ROUND_MIN, ROUND_MAX);
     let mut notifier = Notifier::new(settings, context);
     let mut done = notifier.start().await;
     loop {
         let failed = done.err().map(|error| format!("{error:#}"));
         if let Some(error) = failed.as_ref().filter(|_| failed != notifier.reported) {
-            context.output.note(&format!("{error}; trying again"));
+            context.output.error(&format!("{error}; trying again"));
         }
         notifier.reported = failed;
         // Also before the first round: while the node starts, a request would wait in the socket. If the node is then stopped, that
@@ -142,7 +177,7 @@ enum Seen {
 }
 
 struct Notifier<'c> {
-    settings: Settings,
+    settings: &'c Settings,
     context: &'c Context,
     observer: Observer,
     outage: Outage,
@@ -156,7 +191,7 @@ struct Notifier<'c> {
 }
 
 impl<'c> Notifier<'c> {
-    fn new(settings: Settings, context: &'c Context) -> Self {
+    fn new(settings: &'c Settings, context: &'c Context) -> Self {
         let (observer, outage) = (Observer::default(), Outage::new());
         let failure = Failure::default();
         Self { settings, context, observer, outage, finished: None, failure, attempt: None, reported: None }
@@ -221,14 +256,14 @@ impl<'c> Notifier<'c> {
         if let Some(error) = self.failure.during_pause(Instant::now()) {
             bail!("{error}");
         }
-        let note = |text: String| self.context.output.note(&text);
+        let output = self.context.output;
         let outcome = match self.settings.send(message).await {
             Ok(answer) => {
-                note(format!("sent: {}\n{answer}", message.text));
+                output.note(&format!("sent: {}\n{answer}", message.text));
                 Outcome::Accepted
             }
             Err(error) if self.failure.add(Instant::now(), &error) => {
-                note(format!("{error:#}; this message is dropped: {}", message.text));
+                output.error(&format!("{error:#}; this message is dropped: {}", message.text));
                 Outcome::Refused
             }
             Err(error) => return Err(error),
@@ -308,7 +343,7 @@ impl<'c> Notifier<'c> {
             Ok(status) => status,
             Err(error) => {
                 let node = self.outage.node();
-                self.context.output.note(&format!("{error}"));
+                self.context.output.warn(&format!("{error}"));
                 let text = format!("the Konsul server on {node} does not answer");
                 return Ok(Seen::Outage { node, text, is_reported_elsewhere: false });
             }

@@ -3,7 +3,7 @@
 use super::message::{Begun, Item};
 use konsul_api::{
     number::to_u64,
-    problems::{Problem, Problems, Severity},
+    problems::{Problem, ProblemKind, Problems, Severity},
 };
 use std::{
     collections::BTreeMap,
@@ -12,6 +12,9 @@ use std::{
 
 /// How long a problem must be absent before its end is announced, if the time for its beginning is not shorter.
 const ABSENT: Duration = Duration::from_secs(60);
+
+/// How long a problem with backups must last, if the time for other problems is not shorter. No restart causes one.
+const BACKUP_AFTER: Duration = Duration::from_secs(30);
 
 /// How long changes must last before they are announced.
 #[derive(Debug, Clone, Copy)]
@@ -98,6 +101,8 @@ impl Observer {
                 None => Severity::Warning,
             };
             let seen = &self.seen[&(problem.id.clone(), severity)];
+            let lasts_min =
+                if problem.kind == ProblemKind::Backup { lasts_min.min(BACKUP_AFTER + later) } else { lasts_min };
             // The services of a dead host are part of the message about the host.
             if seen.lasts >= lasts_min && problem.explanation.explained_by.is_none() {
                 let comes_and_goes = seen.since.is_none_or(|since| now.duration_since(since) < lasts_min);
@@ -172,6 +177,16 @@ mod tests {
         assert_eq!(look(310, &["web", "n2"], &["web"]), NOTHING);
         assert_eq!(look(340, &["web"], &["web"]), NOTHING);
         assert_eq!(look(620, &["web", "n2"], &["web"]), NOTHING);
+    }
+
+    #[test]
+    fn a_failed_backup_is_announced_after_half_a_minute() {
+        let (mut observer, began) = (Observer::default(), Instant::now());
+        let mut found = problems(&["backup-saved/n1"]);
+        found.problems[0].kind = ProblemKind::Backup;
+        let mut look =
+            |at_s| observer.look(&found, &BTreeMap::new(), began + Duration::from_secs(at_s), PATIENCE).failed.len();
+        assert_eq!([look(0), look(29), look(30)], [0, 0, 1]);
     }
 
     #[test]

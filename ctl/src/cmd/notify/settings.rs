@@ -2,16 +2,14 @@
 //! printed, and no option has it, because every user of the host can read command lines.
 
 use crate::{
+    backup_conf::{BackupConf, NOTIFY_AFTER as AFTER, NOTIFY_FORMAT as FORMAT, NOTIFY_TO as TO},
     duration,
     exit::usage,
-    file::{SERVICE_SETTINGS, setting, text_file},
 };
 use hyper::Uri;
-use std::{env, path::Path, time::Duration};
-
-const TO: &str = "KONSUL_NOTIFY_TO";
-const FORMAT: &str = "KONSUL_NOTIFY_FORMAT";
-const AFTER: &str = "KONSUL_NOTIFY_AFTER";
+use konsul_api::text::hex;
+use sha2::{Digest as _, Sha256};
+use std::time::Duration;
 
 /// As most alerts for the same problems.
 const AFTER_USUAL: Duration = Duration::from_secs(300);
@@ -35,28 +33,26 @@ pub(super) struct Settings {
     pub(super) to: Receiver,
     pub(super) format: Format,
     pub(super) after: Duration,
+    /// Lets two processes compare their settings.
+    pub(super) checksum: String,
 }
 
 impl Settings {
-    /// Reads the environment, which the service has from its file, and otherwise the file. `None`: there is no receiver.
-    pub(super) fn read() -> anyhow::Result<Option<Self>> {
-        let file = text_file(Path::new(SERVICE_SETTINGS)).unwrap_or_default();
-        Self::of(|name| env::var(name).ok().or_else(|| setting(&file, name)))
-    }
-
-    fn of(value: impl Fn(&str) -> Option<String>) -> anyhow::Result<Option<Self>> {
-        let value = |name: &str| value(name).filter(|value| !value.is_empty());
+    /// Returns `None` if there is no receiver.
+    pub(super) fn of(conf: &BackupConf) -> anyhow::Result<Option<Self>> {
+        let value = |name: &str| conf.value(name).filter(|value| !value.is_empty());
         let Some(to) = value(TO) else { return Ok(None) };
-        let format = match value(FORMAT).as_deref() {
+        let format = match value(FORMAT) {
             None | Some("json") => Format::Json,
             Some("chat") => Format::Chat,
             Some("teams") => Format::Teams,
             Some("text") => Format::Text,
             Some(other) => return Err(usage(format!("{FORMAT}={other} is not json, chat, teams or text"))),
         };
-        let after = value(AFTER).map(|after| duration::parse(&after)).transpose();
+        let after = value(AFTER).map(duration::parse).transpose();
         let after = after.map_err(|error| usage(format!("{AFTER}: {error}")))?.unwrap_or(AFTER_USUAL);
-        Ok(Some(Self { to: Receiver::of(&to)?, format, after }))
+        let checksum = hex(&Sha256::digest(format!("{to} {format:?} {after:?}")));
+        Ok(Some(Self { to: Receiver::of(to)?, format, after, checksum }))
     }
 }
 
@@ -91,7 +87,7 @@ mod tests {
     use super::*;
 
     fn read(file: &str) -> Result<Option<Settings>, String> {
-        Settings::of(|name| setting(file, name)).map_err(|error| error.to_string())
+        Settings::of(&BackupConf::parse(file.as_bytes())).map_err(|error| error.to_string())
     }
 
     #[test]

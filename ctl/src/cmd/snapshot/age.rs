@@ -6,6 +6,7 @@
 
 use super::format::{self, Format};
 use crate::{
+    backup_conf::{BACKUP_OPTIONS, BackupConf},
     cmd::precondition,
     exit::{Exit, Stopped, unmet},
     file::Scratch,
@@ -31,7 +32,7 @@ pub(super) const SUFFIX: &str = ".age";
 /// The recipients who can decrypt an archive.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct Recipients {
-    /// Encrypt for this recipient of `age` (age1…); may be repeated
+    /// Encrypt for this recipient of `age` (age1…); may be repeated [default, except for a single FILE: as in /etc/konsul/backup.conf]
     #[arg(long = "recipient", value_name = "RECIPIENT")]
     recipients: Vec<String>,
     /// Encrypt for the recipients in this file; may be repeated
@@ -104,10 +105,11 @@ impl KeyFile {
 }
 
 impl Recipients {
-    /// Returns the recipients in the options of `snapshot save`.
-    pub(super) fn of_options(options: &str) -> Self {
+    /// Returns the recipients of the daily backup.
+    pub(crate) fn configured(conf: &BackupConf) -> Self {
         let mut found = Self::default();
-        let mut words = options.split_whitespace();
+        let options = conf.options(BACKUP_OPTIONS);
+        let mut words = options.iter().map(String::as_str);
         while let Some(word) = words.next() {
             let (name, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
             match name {
@@ -119,12 +121,27 @@ impl Recipients {
         found
     }
 
-    pub(super) fn is_nobody(&self) -> bool {
+    /// Returns the recipients of everything that is written to a backup destination: these, or else those of the daily backup.
+    pub(super) fn or_configured(&self) -> Self {
+        if self.is_nobody() { Self::configured(&BackupConf::read()) } else { self.clone() }
+    }
+
+    pub(crate) fn is_nobody(&self) -> bool {
         self.recipients.is_empty() && self.files.is_empty()
+    }
+
+    /// Checks that `age` is installed, and that it accepts the recipients.
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
+        let nowhere = fs::OpenOptions::new().write(true).open("/dev/null").context("open /dev/null")?;
+        self.encrypt(nowhere)?.finish()
     }
 
     /// Encrypts everything that is written to the returned value into this file.
     pub(super) fn encrypt(&self, to: fs::File) -> anyhow::Result<Encrypting> {
+        // `age` would repeat it in its error, which the cluster shows to others.
+        if self.recipients.iter().any(|recipient| recipient.starts_with("AGE-SECRET-KEY-")) {
+            return Err(unmet("a recipient is a private key; name its public part, which `age-keygen -y` prints"));
+        }
         let option = |name: &str, value: &Path| [OsString::from(name), value.as_os_str().to_owned()];
         let mut command = Command::new(PROGRAM);
         command.args(self.recipients.iter().flat_map(|recipient| option("--recipient", Path::new(recipient))));

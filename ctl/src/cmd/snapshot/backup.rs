@@ -9,9 +9,10 @@ use super::{
     verify::{self, Verify},
 };
 use crate::{
+    backup_conf::{BACKUP_TO, BackupConf, FILE},
     cmd::precondition,
     context::Context,
-    exit::{Exit, usage},
+    exit::{Exit, unmet, usage},
 };
 use anyhow::{Context as _, anyhow};
 use serde_json::json;
@@ -43,7 +44,8 @@ pub(crate) struct Backup {
     konsuld: Konsuld,
 }
 
-pub(super) async fn run(backup: Backup, context: &Context) -> anyhow::Result<Exit> {
+pub(super) async fn run(mut backup: Backup, context: &Context) -> anyhow::Result<Exit> {
+    backup.recipients = backup.recipients.or_configured();
     let cluster_id = backup.check(context).await?;
     if backup.dry_run {
         backup.show_plan(&cluster_id, context).await?;
@@ -69,6 +71,7 @@ impl Backup {
             (true, _) => None,
             // The service removes old archives there, by rules that may keep more than these.
             (false, true) if self.to.path() == Some(Path::new(DEFAULT_PLACE)) => None,
+            (false, true) if Location::configured(&BackupConf::of_file()).as_ref() == Some(&self.to) => None,
             (false, true) => Some(Keep::usual()),
             (false, false) => Some(self.keep),
         }
@@ -79,6 +82,13 @@ impl Backup {
         let encrypted = !self.recipients.is_nobody();
         if self.identity.is_given() && !encrypted {
             return Err(usage("--identity is only for encrypted archives: add --recipient"));
+        }
+        if !encrypted && self.to == Location::usual() && BackupConf::read().is_hidden() {
+            let user = precondition::user();
+            return Err(unmet(format!(
+                "{user} may not read {FILE}, which sets the destination and the encryption; run this with sudo, or set \
+                 {BACKUP_TO} in the environment"
+            )));
         }
         if let Some(dir) = self.to.path() {
             precondition::room(dir, self.room, "--to")?;
@@ -91,11 +101,15 @@ impl Backup {
     }
 
     async fn show_plan(&self, cluster_id: &str, context: &Context) -> anyhow::Result<()> {
-        let verify = self.recipients.is_nobody() || self.identity.is_given();
-        let plan = json!({ "cluster_id": cluster_id, "to": self.to.to_string(), "verify": verify });
+        let encrypted = !self.recipients.is_nobody();
+        let plan =
+            json!({ "cluster_id": cluster_id, "to": self.to.to_string(), "verify": true, "encrypted": encrypted });
         context.output.step("plan", &plan, || {
-            let trial = if verify { "restore it as a test" } else { "without a test restore" };
-            format!("would save cluster {cluster_id} to {}, {trial}, and report it to the cluster", self.to)
+            let encrypt = if encrypted { ", encrypt it" } else { "" };
+            format!(
+                "would save cluster {cluster_id} to {}, restore it as a test{encrypt}, and report it to the cluster",
+                self.to
+            )
         })?;
         match self.rules() {
             Some(keep) => show(&prune::thin_out(&self.to, keep, true, context.output).await?, true, context),
@@ -106,10 +120,7 @@ impl Backup {
     async fn save(&self, context: &Context) -> anyhow::Result<Saved> {
         let save = Save::to_shelf(self.to.clone(), self.recipients.clone(), true, self.konsuld.clone());
         let saved = save::archive(&save, context).await?.done()?;
-        context.output.step("save", &saved, || match saved.encrypted {
-            true => format!("saved as {}, encrypted", saved.file),
-            false => saved.in_words(),
-        })?;
+        context.output.step("save", &saved, || saved.in_words())?;
         Ok(saved)
     }
 

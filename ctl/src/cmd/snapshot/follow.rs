@@ -6,12 +6,13 @@ use super::{
     bucket::KeysRefused,
     draft::Draft,
     log::{Next, Position},
+    log_health::{self, LogHealth},
     log_retention::{self, Bounds},
-    save, scheduled_node,
+    report, save, scheduled_node,
 };
 use crate::{context::Context, duration, exit::Exit, file::Scratch, interrupt::Stop};
 use anyhow::Context as _;
-use konsul_api::archive::SegmentFacts;
+use konsul_api::archive::{BackupKind, SegmentFacts};
 use konsul_api::cluster::ClusterStatus;
 use std::{
     cell::{Cell, RefCell},
@@ -31,9 +32,8 @@ const ANSWER: Duration = Duration::from_secs(1);
 const WAITING_MAX: usize = 1_000;
 /// Maximum number of segments that are written between two maintenance runs.
 const UPKEEP_EVERY: u32 = 300;
-/// Variable with the options of `snapshot save` in the configuration of the service. The log is encrypted for the same recipients as
-/// archives.
-const SAVE_OPTIONS: &str = "KONSUL_BACKUP_OPTIONS";
+/// The longest pause between two reports of a failure.
+const REPORT_MAX: Duration = Duration::from_secs(15);
 
 /// `konsulctl snapshot follow`.
 #[derive(Debug, Clone, clap::Args)]
@@ -42,7 +42,7 @@ pub(crate) struct Follow {
     /// Place of the log and the backups: a directory or `s3://bucket/prefix`
     #[arg(long, value_name = "WHERE")]
     to: Location,
-    /// For a service on every node: act only while the answering node leads
+    /// For a service on every node: act only while the answering node leads, and report failures to the cluster
     #[arg(long)]
     scheduled: bool,
     /// Interval at which the log is written, at most 1m. If all hosts are lost, newer writes are lost
@@ -58,6 +58,11 @@ pub(crate) struct Follow {
     #[command(flatten)]
     konsuld: Konsuld,
 }
+
+/// Another node archives the log.
+#[derive(Debug, thiserror::Error)]
+#[error("nothing to do: {0}")]
+struct NotItsTurn(String);
 
 struct Waiting {
     facts: SegmentFacts,
@@ -82,14 +87,11 @@ struct Follower<'f> {
     unseen_bytes: Cell<u64>,
     is_over: Cell<bool>,
     ended: Notify,
+    health: LogHealth,
 }
 
 pub(super) async fn run(args: &Follow, context: &Context) -> anyhow::Result<Exit> {
-    let mut args = args.clone();
-    if args.scheduled && args.recipients.is_nobody() {
-        args.recipients = Recipients::of_options(&std::env::var(SAVE_OPTIONS).unwrap_or_default());
-    }
-    let args = &args;
+    let args = &Follow { recipients: args.recipients.or_configured(), ..args.clone() };
     let follower = Follower {
         args,
         context,
@@ -102,12 +104,16 @@ pub(super) async fn run(args: &Follow, context: &Context) -> anyhow::Result<Exit
         unseen_bytes: Cell::new(0),
         is_over: Cell::new(false),
         ended: Notify::new(),
+        health: LogHealth::default(),
     };
     let request = async {
         if !args.once {
             let mut stop = Stop::listen()?;
+            // After a start, the first segment is written before the first report.
+            let pause = args.every.saturating_mul(2).clamp(PAUSE, REPORT_MAX);
             tokio::select! {
                 refused = follower.ask() => return Err(refused),
+                never = Box::pin(follower.health.report(pause, context)), if args.scheduled => match never {},
                 () = stop.asked() => {}
             }
         }
@@ -132,13 +138,16 @@ pub(super) async fn run(args: &Follow, context: &Context) -> anyhow::Result<Exit
             kept = follower.keep() => kept,
             // The nodes still have the remaining log.
             () = late, if !args.once => {
-                context.output.note("the place takes nothing: what is missing there is asked for again after the next start");
+                context.output.warn("the place takes nothing: what is missing there is asked for again after the next start");
                 Ok(())
             }
         }
     };
-    tokio::try_join!(request, keep)?;
-    Ok(Exit::Done)
+    let done = tokio::try_join!(request, keep);
+    if let Some(error) = done.as_ref().err().filter(|error| follower.needs_new_keys(error)) {
+        report::tell_failure(BackupKind::Log, Some(error), context).await;
+    }
+    done.map(|_| Exit::Done)
 }
 
 impl Follower<'_> {
@@ -146,18 +155,22 @@ impl Follower<'_> {
     async fn ask(&self) -> anyhow::Error {
         let mut told = String::new();
         loop {
-            if let Err(error) = self.next(self.args.every).await {
-                if self.needs_new_keys(&error) {
-                    return error;
-                }
-                let error = format!("{error:#}");
-                if error != told {
-                    self.context.output.note(&format!("{error}; trying again"));
-                    told = error;
-                }
-                self.position.replace(None);
-                sleep(PAUSE).await;
+            let Err(error) = self.next(self.args.every).await else { continue };
+            if self.needs_new_keys(&error) {
+                return error;
             }
+            let text = format!("{error:#}");
+            if error.is::<NotItsTurn>() {
+                self.health.reading.clear();
+            }
+            if !error.is::<NotItsTurn>() && !log_health::is_outage(&error) {
+                self.health.reading.set(text.clone(), self.context.output);
+            } else if text != told {
+                self.context.output.note(&format!("{text}; trying again"));
+            }
+            told = text;
+            self.position.replace(None);
+            sleep(PAUSE).await;
         }
     }
 
@@ -185,7 +198,7 @@ impl Follower<'_> {
         if self.args.scheduled
             && let Some(why) = scheduled_node::leaders(self.context).await?
         {
-            anyhow::bail!("nothing to do: {why}");
+            return Err(NotItsTurn(why).into());
         }
         if self.queue.borrow().len() >= WAITING_MAX {
             sleep(PAUSE).await;
@@ -199,7 +212,11 @@ impl Follower<'_> {
             self.position.replace(Some(found));
             return Ok(true);
         };
-        match at.next(self.kept.get(), every, self.context).await? {
+        // The metric is about the log of the leader, which a second copy must not hide.
+        let kept = if report::is_second_copy(self.context).await? { 0 } else { self.kept.get() };
+        let next = at.next(kept, every, self.context).await?;
+        self.health.reading.clear();
+        match next {
             Next::Nothing => return Ok(false),
             Next::Gone => {
                 // The newest archive may reach further than the segments. If it does not, a new archive is made.
@@ -227,8 +244,8 @@ impl Follower<'_> {
         let (place, output) = (&self.args.to, self.context.output);
         // A directory is created with its first archive.
         let is_new = place.path().is_some_and(|dir| !dir.exists());
-        let (archives, segments) =
-            if is_new { (Vec::new(), Vec::new()) } else { backup_location::all(place, output).await? };
+        let list = self.health.reading.unless_quick(Box::pin(backup_location::all(place, output)), output);
+        let (archives, segments) = if is_new { (Vec::new(), Vec::new()) } else { list.await? };
         let is_ours = |cluster: &str, last: u64| cluster == status.cluster_id && last >= self.gone.get();
         let newest = archives.into_iter().find(|archive| is_ours(&archive.cluster_id, archive.index));
         let Some(newest) = newest else {
@@ -252,7 +269,7 @@ impl Follower<'_> {
 
     /// Writes the segments to their place, in order, until the end. With `--once`, an error ends it.
     async fn keep(&self) -> anyhow::Result<()> {
-        let mut told = String::new();
+        let output = self.context.output;
         loop {
             let next = self.queue.borrow_mut().pop_front();
             let Some(waiting) = next else {
@@ -266,19 +283,15 @@ impl Follower<'_> {
                 self.came.notified().await;
                 continue;
             };
-            match self.put(&waiting).await {
+            match self.health.writing.unless_quick(Box::pin(self.put(&waiting)), output).await {
                 Ok(()) => {
                     self.kept.set(waiting.facts.last);
-                    told.clear();
+                    self.health.writing.clear();
                     self.look_after(waiting.facts.bytes).await;
                 }
                 Err(error) if self.args.once || self.needs_new_keys(&error) => return Err(error),
                 Err(error) => {
-                    let error = format!("{error:#}");
-                    if error != told {
-                        self.context.output.note(&format!("{error}; trying again"));
-                        told = error;
-                    }
+                    self.health.writing.set(format!("{error:#}"), output);
                     self.queue.borrow_mut().push_front(waiting);
                     sleep(PAUSE).await;
                 }
@@ -301,7 +314,7 @@ impl Follower<'_> {
         self.unseen.set(0);
         self.unseen_bytes.set(0);
         if let Err(error) = log_retention::run(&self.args.to, self.args.bounds, self.context).await {
-            self.context.output.note(&format!("old log segments were not removed: {error:#}"));
+            self.context.output.warn(&format!("old log segments were not removed: {error:#}"));
         }
     }
 

@@ -1,7 +1,10 @@
 //! Places of archives: a path on this host, or a bucket of an object store.
 
 use super::age::Readable;
-use crate::context::Context;
+use crate::{
+    backup_conf::{BACKUP_TO, BackupConf},
+    context::Context,
+};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use std::pin::pin;
 use std::{
@@ -28,10 +31,17 @@ pub(crate) enum Location {
 }
 
 impl Location {
-    /// Returns the place that commands use if none is specified.
+    /// Returns the place that commands use if none is specified: the backup destination of the services.
     pub(crate) fn usual() -> Self {
         let former = Path::new(FORMER_PLACE);
-        Self::Path(if former.is_dir() { former.to_owned() } else { DEFAULT_PLACE.into() })
+        let default = || Self::Path(if former.is_dir() { former.to_owned() } else { DEFAULT_PLACE.into() });
+        Self::configured(&BackupConf::read()).unwrap_or_else(default)
+    }
+
+    /// Returns the backup destination that the settings name.
+    pub(crate) fn configured(conf: &BackupConf) -> Option<Self> {
+        // An invalid address keeps its text, so that the command line refuses it as the default of an option.
+        conf.value(BACKUP_TO).map(|text| text.parse().unwrap_or_else(|_| Self::Path(text.into())))
     }
 
     /// Returns the local path, on whose disk archives need space. `None` for a bucket.

@@ -7,7 +7,12 @@ use super::{
     location::Location,
     prune,
 };
-use crate::{context::Context, duration::now_ms, output::Output};
+use crate::{
+    backup_conf::{ARCHIVE_KEEP, BackupConf},
+    context::Context,
+    duration::now_ms,
+    output::Output,
+};
 use anyhow::{Context as _, bail};
 use rustix::fs::statvfs;
 use std::path::Path;
@@ -26,8 +31,6 @@ const TOGETHER_BYTES_MAX: u64 = 16 * MIB;
 const NEW_SHARE: u64 = 16;
 /// The time between two segments counts for at most this part (1/n) of `--keep-days`. A longer one may be a jump of a clock.
 const STEP_SHARE: u64 = 4;
-/// Variable with the bounds of the log in the configuration of the services.
-const BOUNDS: &str = "KONSUL_ARCHIVE_KEEP";
 
 /// How much of the log stays in a directory. In a bucket, all of it stays that an archive needs.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
@@ -52,7 +55,7 @@ pub(super) enum OldLog {
 impl OldLog {
     /// Returns the rule that follows from the options of the services, for `snapshot save`, which has no bounds of its own.
     pub(super) fn of_services() -> Self {
-        Self::of_options(&std::env::var(BOUNDS).unwrap_or_default())
+        Self::of_options(BackupConf::read().value(ARCHIVE_KEEP).unwrap_or_default())
     }
 
     fn of_options(options: &str) -> Self {
@@ -227,7 +230,7 @@ pub(super) async fn make_room(place: &Location, bytes: u64, old_log: OldLog, out
         OldLog::Removable => "free space there, or name another place in KONSUL_BACKUP_TO".to_owned(),
         OldLog::Kept => format!(
             "the log there has no bounds, so none of it is removed. Free space, or set bounds in /etc/konsul/backup.conf, for example \
-             {BOUNDS}=--keep-days 30 --keep-mib 4096, and run: systemctl restart konsul-archive"
+             {ARCHIVE_KEEP}=--keep-days 30 --keep-mib 4096, and run: systemctl restart konsul-archive"
         ),
     };
     bail!("{what}; {remedy}")

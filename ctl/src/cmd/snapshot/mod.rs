@@ -13,8 +13,10 @@ mod draft;
 mod follow;
 mod format;
 mod history;
+mod keyless_test;
 mod location;
 mod log;
+mod log_health;
 mod log_retention;
 mod moment;
 mod prune;
@@ -24,6 +26,7 @@ mod retention;
 mod rollback;
 mod save;
 mod scheduled_node;
+mod settings;
 mod verify;
 mod when;
 
@@ -34,11 +37,12 @@ pub(crate) use location::{DEFAULT_PLACE, Location};
 pub(crate) use log_retention::is_nearly_full;
 pub(crate) use restore::{How as RestoreHow, Restore};
 pub(crate) use save::Save;
+pub(crate) use settings::mistakes;
 
-use crate::{context::Context, exit::Exit, output};
+use crate::{context::Context, exit::Exit, journal, output};
 use age::Readable;
 use format::Format;
-use konsul_api::archive::ArchiveFacts;
+use konsul_api::archive::{ArchiveFacts, BackupKind};
 use std::time::Duration;
 
 /// Timeout of building or restoring an archive. For a large state, minutes pass before the first byte of the answer.
@@ -62,14 +66,16 @@ pub(crate) enum Snapshot {
     )]
     Save(Save),
     /// Save the cluster, test the archive by restoring it, report it to the cluster, and remove old archives
-    #[command(after_help = "Works with any node of the cluster. An encrypted archive is tested only with --identity. \
-                            Without a --keep option, --keep-last 24 --keep-daily 7 --keep-weekly 5 apply, but not in \
-                            /var/lib/konsul-backup, where konsul-backup.service removes old archives.\n\n\
+    #[command(after_help = "Works with any node of the cluster. Destination and recipients are those of \
+                            /etc/konsul/backup.conf, unless options name others. The archive is tested before it is \
+                            encrypted, and with --identity also afterwards. Without a --keep option, --keep-last 24 \
+                            --keep-daily 7 --keep-weekly 5 apply, but not in the destination of \
+                            konsul-backup.service, which removes old archives itself.\n\n\
                             Examples:\n  konsulctl snapshot backup\n  \
                             konsulctl snapshot backup --to /mnt/backups --recipient age1… --keep-daily 30\n  \
                             konsulctl snapshot backup --dry-run\n\n\
-                            Exit codes: 0 the backup was saved, and verified unless it is encrypted and --identity is \
-                            missing, 1 failed: earlier backups are unchanged, 2 wrong usage, 3 a precondition is not \
+                            Exit codes: 0 the backup was saved and verified, \
+                            1 failed: earlier backups are unchanged, 2 wrong usage, 3 a precondition is not \
                             met: nothing was done, 4 the archive cannot be restored: it was deleted, or the error \
                             names it, 10 no leader")]
     Backup(backup::Backup),
@@ -138,13 +144,21 @@ pub(crate) enum Snapshot {
         konsuld: Konsuld,
     },
     /// Test a saved file by restoring it into a temporary state, and compare the digest
-    #[command(after_help = "Examples:\n  konsulctl snapshot verify backup.kbs\n  \
+    #[command(
+        after_help = "If /etc/konsul/backup.conf names recipients and --identity is missing, --newest saves a new \
+                            archive, and tests it before it is encrypted.\n\n\
+                            Examples:\n  konsulctl snapshot verify backup.kbs\n  \
                             konsulctl snapshot verify --newest /var/lib/konsul-backup --scheduled --report   # what \
                             konsul-verify.timer runs on every node\n\n\
-                            Exit codes: 0 good, 1 failed, 3 konsuld is missing, 4 damaged, 5 made by a newer version")]
+                            Exit codes: 0 good, 1 failed, 3 konsuld is missing, 4 damaged, 5 made by a newer version"
+    )]
     Verify(verify::Verify),
-    /// Show when a backup was last saved and last verified, as reported to the cluster
+    /// Show when a backup was last saved and last verified, and what has failed, as reported to the cluster
     Status,
+    /// Report that a job for backups has failed on this host, or end that problem
+    #[command(after_help = "A job that has failed is a problem until it succeeds.\n\n\
+                            Examples:\n  sudo konsulctl snapshot report log --resolved   # after konsul-archive was switched off")]
+    Report(report::Report),
     /// List the files that `snapshot save --to` wrote
     #[command(after_help = "Examples:\n  konsulctl snapshot list\n  konsulctl snapshot list s3://backups/konsul")]
     List {
@@ -162,7 +176,23 @@ pub(crate) enum Snapshot {
     Prune(prune::Prune),
 }
 
+impl Snapshot {
+    /// Returns the job, if a service runs this command.
+    fn job(&self) -> Option<BackupKind> {
+        match self {
+            Self::Save(_) | Self::Backup(_) | Self::Prune(_) => Some(BackupKind::Saved),
+            Self::Verify(_) => Some(BackupKind::Verified),
+            Self::Follow(_) => Some(BackupKind::Log),
+            Self::Report(report) => Some(report.job),
+            _ => None,
+        }
+    }
+}
+
 pub(crate) async fn run(snapshot: Snapshot, context: &Context) -> anyhow::Result<Exit> {
+    if let Some(job) = snapshot.job() {
+        journal::connect(job.word());
+    }
     match snapshot {
         Snapshot::Save(save) => Box::pin(save::run(save, context)).await,
         Snapshot::Backup(backup) => Box::pin(backup::run(backup, context)).await,
@@ -174,7 +204,11 @@ pub(crate) async fn run(snapshot: Snapshot, context: &Context) -> anyhow::Result
         Snapshot::Inspect { file, identity, konsuld } => {
             inspect(&file.fetch(context).await?.decrypted(&identity)?, &konsuld, context)
         }
-        Snapshot::Verify(verify) => Box::pin(verify::run(&verify, context)).await,
+        Snapshot::Verify(verify) => match keyless_test::destination(&verify) {
+            Some(place) => Box::pin(keyless_test::run(&verify, place, context)).await,
+            None => Box::pin(verify::run(&verify, context)).await,
+        },
+        Snapshot::Report(args) => report::run(&args, context).await,
         Snapshot::Status => report::status(context).await,
         Snapshot::List { place } => backup_location::list(&place, context).await,
         Snapshot::Prune(prune) => prune::run(&prune, context).await,

@@ -1,27 +1,129 @@
-//! Reports backups to the cluster, and reads these reports.
+//! Reports backups and their failures to the cluster, and reads these reports. The cluster decides which of them are problems.
 
-use crate::{client::ApiRequest, context::Context, duration::now_ms, exit::Exit, output};
+use super::settings;
+use crate::{
+    backup_conf::{Access, BackupConf},
+    client::ApiRequest,
+    context::Context,
+    duration::now_ms,
+    exit::Exit,
+    output,
+};
 use anyhow::Context as _;
-use konsul_api::archive::{BackupDone, BackupKind, BackupReport, BackupStatus};
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use konsul_api::{
+    archive::{BackupDone, BackupFailure, BackupKind, BackupReport, BackupStatus},
+    cluster::ClusterStatus,
+};
 
 const BACKUP: &str = "/v1/cluster/backup";
+/// Even if JSON escapes every character, a report with such a cause is within the limit of the server.
+const CAUSE_CHARS_MAX: usize = 500;
 
-/// Reports a backup or a trial restore that has succeeded to the cluster, whose metrics then show it.
-pub(super) async fn tell(report: &BackupReport, context: &Context) -> anyhow::Result<()> {
-    send(report, context).await.context("the operation succeeded, but the report to the cluster failed")
+/// `konsulctl snapshot report`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Report {
+    /// The job, as `snapshot status` names it
+    #[arg(value_parser = PossibleValuesParser::new(BackupKind::ALL.map(BackupKind::word)).try_map(kind_named))]
+    pub(super) job: BackupKind,
+    /// End the problem of this job on this host, for example because the job was switched off
+    #[arg(long, required_unless_present = "service_result", conflicts_with = "service_result")]
+    resolved: bool,
+    /// For the end of a unit: report a failure unless this is "success", or the job has reported one itself
+    #[arg(long, value_name = "RESULT")]
+    service_result: Option<String>,
 }
 
-/// Reports a failure to the answering node, which counts it. If the report fails too, the caller still prints the original failure.
-pub(super) async fn tell_failure(kind: BackupKind, context: &Context) {
-    let report = BackupReport { kind, failed: true, index: 0, bytes: 0, took_ms: 0, on_shelf: false };
-    if let Err(error) = send(&report, context).await {
-        context.output.note(&format!("the failure could not be reported to the node: {error:#}"));
+fn kind_named(word: String) -> Result<BackupKind, String> {
+    BackupKind::ALL.into_iter().find(|kind| kind.word() == word).ok_or(word)
+}
+
+pub(super) async fn run(report: &Report, context: &Context) -> anyhow::Result<Exit> {
+    match report.service_result.as_deref() {
+        None => resolve(report.job, context).await?,
+        // No request is sent, because it would start a node that is being stopped.
+        Some("success") => {}
+        Some(result) => unit_failed(report.job, result, context).await?,
+    }
+    Ok(Exit::Done)
+}
+
+/// Reports a job that had no chance to do so itself: its options are wrong, it was killed, or it did not start.
+async fn unit_failed(kind: BackupKind, result: &str, context: &Context) -> anyhow::Result<()> {
+    let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
+    let is_known = |failure: &BackupFailure| failure.kind == kind && failure.node == status.node.name;
+    if status.leader.is_none() || told(context).await?.failures.iter().any(is_known) {
+        return Ok(());
+    }
+    // The environment, because systemd may give no credentials to the command that ends a unit.
+    let mistake = settings::mistakes(&BackupConf::read()).into_iter().next();
+    let hint = mistake.map_or_else(|| "its journal has the reason".to_owned(), |text| format!("backup.conf: {text}"));
+    let cause = format!("the service has ended with the result {result}; {hint}");
+    context.output.error(&cause);
+    fail(kind, &cause, context).await
+}
+
+/// Reports a backup or a test restore that has succeeded.
+pub(super) async fn tell(report: &BackupReport, context: &Context) -> anyhow::Result<()> {
+    let told = async {
+        if !(report.on_shelf && is_second_copy(context).await?) {
+            return send(report, context).await;
+        }
+        // Other hosts do not look for the newest archive here, and their failures continue.
+        send(&BackupReport { on_shelf: false, ..report.clone() }, context).await?;
+        resolve(report.kind, context).await
+    };
+    told.await.context("the operation succeeded, but the report to the cluster failed")
+}
+
+/// Returns whether this host keeps backups in addition to those of the leader.
+pub(super) async fn is_second_copy(context: &Context) -> anyhow::Result<bool> {
+    if !BackupConf::read().has_own_copy() {
+        return Ok(false);
+    }
+    let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
+    Ok(status.leader.is_none_or(|leader| leader.id != status.node.id))
+}
+
+/// Reports a failure to the answering node, which counts it. With an error, it is also a problem until the job succeeds: that suits the
+/// backup destination, but no single file. If the report fails too, the caller still prints the original failure.
+pub(super) async fn tell_failure(kind: BackupKind, error: Option<&anyhow::Error>, context: &Context) {
+    let cause = error.map(|error| format!("{error:#}")).unwrap_or_default();
+    if let Err(error) = fail(kind, &cause, context).await {
+        context.output.warn(&format!("the failure could not be reported to the node: {error:#}"));
     }
 }
 
+pub(super) async fn fail(kind: BackupKind, cause: &str, context: &Context) -> anyhow::Result<()> {
+    let is_of_leader = matches!(kind, BackupKind::Saved | BackupKind::Verified) && !BackupConf::read().has_own_copy();
+    let cause = cause.chars().take(CAUSE_CHARS_MAX).collect();
+    send(&BackupReport { kind, failed: true, cause, on_shelf: is_of_leader, ..BackupReport::default() }, context).await
+}
+
+/// Ends the failure of a job on the answering node.
+pub(super) async fn resolve(kind: BackupKind, context: &Context) -> anyhow::Result<()> {
+    send(&BackupReport { kind, resolved: true, ..BackupReport::default() }, context).await
+}
+
+/// Returns the mistakes in the settings of this host, or `None` if it has no file with settings that this user may read.
+pub(super) fn mistakes() -> Option<Vec<String>> {
+    let conf = BackupConf::of_file();
+    (conf.access == Access::Read).then(|| settings::mistakes(&conf))
+}
+
+/// Reports the causes of a failure, or its end if there is none.
+pub(super) async fn tell_causes(kind: BackupKind, causes: &[String], context: &Context) -> anyhow::Result<()> {
+    if causes.is_empty() { resolve(kind, context).await } else { fail(kind, &causes.join("; "), context).await }
+}
+
 async fn send(report: &BackupReport, context: &Context) -> anyhow::Result<()> {
-    let _told: BackupStatus = context.client.json(&ApiRequest::put(BACKUP).json(report)?).await?;
-    Ok(())
+    let mut told: Result<BackupStatus, _> = context.client.json(&ApiRequest::put(BACKUP).json(report)?).await;
+    // A node that still runs an earlier version knows no cause, but it counts the failure.
+    if !report.cause.is_empty() && told.as_ref().is_err_and(|error| error.status() == Some(400)) {
+        let plain = BackupReport { cause: String::new(), ..report.clone() };
+        told = context.client.json(&ApiRequest::put(BACKUP).json(&plain)?).await;
+    }
+    Ok(told.map(drop)?)
 }
 
 /// Returns the previous reports.
@@ -36,7 +138,13 @@ pub(super) async fn status(context: &Context) -> anyhow::Result<Exit> {
         }
         None => "never reported".to_owned(),
     };
-    let text =
-        |status: &BackupStatus| output::fields(&[("Saved", done(&status.saved)), ("Verified", done(&status.verified))]);
+    let failed = |BackupFailure { kind, node, since, cause }: &BackupFailure| {
+        ("Failed", format!("{} on {node}, since {}: {cause}", kind.word(), output::with_age(since, now_ms())))
+    };
+    let text = |status: &BackupStatus| {
+        let mut rows = vec![("Saved", done(&status.saved)), ("Verified", done(&status.verified))];
+        rows.extend(status.failures.iter().map(failed));
+        output::fields(&rows)
+    };
     context.show(&ApiRequest::get(BACKUP), text).await
 }

@@ -1,7 +1,9 @@
 //! `konsulctl snapshot save`: verifies the bytes on disk before the archive gets its name.
 
 use super::{
-    Konsuld, Location, PATIENCE, Recipients, backup_location, consul,
+    Konsuld, Location, PATIENCE, Recipients,
+    age::Readable,
+    backup_location, consul,
     draft::Draft,
     fields,
     format::Format,
@@ -11,10 +13,12 @@ use super::{
     verify,
 };
 use crate::{
+    backup_conf::{BackupConf, FILE},
     checksum::Checksum,
     client::{Answer, ApiRequest, ClientError},
     context::Context,
     exit::{Exit, Stopped, usage},
+    file::Scratch,
     path,
 };
 use anyhow::Context as _;
@@ -45,7 +49,7 @@ pub(crate) struct Save {
     /// Use the state of the answering node, which may be outdated
     #[arg(long)]
     stale: bool,
-    /// Test it by restoring it before it gets its name
+    /// Test it by restoring it before it is encrypted and gets its name
     #[arg(long)]
     verify: bool,
     /// Fail if the report to the cluster fails, and also report failures. Without this option, a backup is reported if possible. Metrics
@@ -63,6 +67,9 @@ pub(crate) struct Save {
     /// Whether a rollback saves the state that it is about to replace.
     #[arg(skip)]
     pub(super) is_before_rollback: bool,
+    /// The directory for the test restore, instead of that for temporary files.
+    #[arg(skip)]
+    pub(super) scratch: Option<PathBuf>,
     #[command(flatten)]
     konsuld: Konsuld,
 }
@@ -73,6 +80,9 @@ pub(super) struct Saved {
     pub(super) file: String,
     /// Whether it was restored on trial.
     verified: bool,
+    /// The duration of that test.
+    #[serde(skip)]
+    pub(super) test_ms: u64,
     /// Whether the archive is encrypted, so that only `age` can read it.
     pub(super) encrypted: bool,
     /// Whether the archive was written to standard output.
@@ -83,10 +93,9 @@ pub(super) struct Saved {
 }
 
 impl Save {
-    /// Saves into a directory or bucket of archives. An archive that is not encrypted is restored on trial.
+    /// Saves into a directory or bucket of archives. The archive is restored as a test first.
     pub(super) fn to_shelf(place: Location, recipients: Recipients, report: bool, konsuld: Konsuld) -> Self {
-        let verify = recipients.is_nobody();
-        Self { to: Some(place), verify, report, recipients, konsuld, ..Self::default() }
+        Self { to: Some(place), verify: true, report, recipients, konsuld, ..Self::default() }
     }
 
     /// Returns the options of `konsulctl cluster snapshot save`.
@@ -102,10 +111,12 @@ pub(crate) async fn run(save: Save, context: &Context) -> anyhow::Result<Exit> {
             Outcome::Done(saved) => show(&saved, context),
         },
         Format::Consul => match &save.file {
-            Some(file) if !save.verify && !save.scheduled => container(&save, file, context).await,
+            Some(file) if !save.verify && !save.scheduled && save.recipients.is_nobody() => {
+                container(&save, file, context).await
+            }
             Some(_) | None => {
                 let text = "--format consul needs a FILE and excludes --verify and --scheduled, because Consul's \
-                            format contains no digest";
+                            format contains no digest; it cannot be encrypted, either";
                 Err(usage(text))
             }
         },
@@ -114,20 +125,36 @@ pub(crate) async fn run(save: Save, context: &Context) -> anyhow::Result<Exit> {
 
 /// Saves an archive. With `--report`, the node counts a failure.
 pub(super) async fn archive(save: &Save, context: &Context) -> anyhow::Result<Outcome<Saved>> {
+    if save.to.is_some() {
+        judge_settings(save, context).await;
+    }
     let done = attempt(save, context).await;
-    if done.is_err() && save.report {
-        report::tell_failure(BackupKind::Saved, context).await;
+    if let Err(error) = &done
+        && save.report
+    {
+        report::tell_failure(BackupKind::Saved, save.to.is_some().then_some(error), context).await;
     }
     done
 }
 
-async fn attempt(save: &Save, context: &Context) -> anyhow::Result<Outcome<Saved>> {
-    let encrypted = !save.recipients.is_nobody();
-    if encrypted && save.verify {
-        let text = "an archive that is encrypted while it is saved cannot be tested here: save it, then run `snapshot \
-                    verify --identity FILE`";
-        return Err(usage(text));
+/// Prints what is wrong with the settings of this host. They stop no backup, but the daily one reports them.
+async fn judge_settings(save: &Save, context: &Context) {
+    if save.recipients.is_nobody() && BackupConf::read().is_hidden() {
+        context.output.warn(&format!("Note: this user may not read {FILE}, so the archive is not encrypted"));
     }
+    let Some(mistakes) = report::mistakes() else { return };
+    mistakes.iter().for_each(|mistake| context.output.warn(&format!("{FILE}: {mistake}")));
+    if save.scheduled
+        && let Err(error) = report::tell_causes(BackupKind::Settings, &mistakes, context).await
+        && !mistakes.is_empty()
+    {
+        context.output.warn(&format!("these mistakes could not be reported to the node: {error:#}"));
+    }
+}
+
+async fn attempt(save: &Save, context: &Context) -> anyhow::Result<Outcome<Saved>> {
+    let recipients = if save.to.is_some() { save.recipients.or_configured() } else { save.recipients.clone() };
+    let encrypted = !recipients.is_nobody();
     if save.scheduled
         && let Some(why) = scheduled_node::leaders(context).await?
     {
@@ -161,21 +188,34 @@ async fn attempt(save: &Save, context: &Context) -> anyhow::Result<Outcome<Saved
         }
         (None, None) => return Err(usage("specify a FILE, or a place with --to")),
     };
-    receive(answer, &mut draft, &save.recipients, &facts, context).await?;
+    // No key is needed to test an encrypted archive: a temporary file without a name gets the same bytes as `age`.
+    let mut plain = (encrypted && save.verify).then(Scratch::create).transpose()?;
+    receive(answer, &mut draft, &recipients, plain.as_mut(), &facts, context).await?;
     let mut verified = None;
     if save.verify {
-        let proven = verify::on_trial(&draft.readable()?, None, &save.konsuld);
+        let readable = match plain {
+            Some(plain) => Readable::scratch("the new archive".to_owned(), plain),
+            None => draft.readable()?,
+        };
+        let proven = verify::on_trial(&readable, save.scratch.as_deref(), &save.konsuld);
         verified = Some(proven.context("the archive is not valid; nothing was saved")?.took_ms);
     }
     let is_stdout = draft.is_stdout();
     let file = draft.finish().await?;
-    let (index, bytes, on_shelf) = (facts.index, facts.bytes, save.to.is_some());
-    let done = |kind, took_ms| BackupReport { kind, failed: false, index, bytes, took_ms, on_shelf };
-    tell(save, &done(BackupKind::Saved, millis(began.elapsed())), context).await?;
+    let done = |kind, took_ms| BackupReport {
+        kind,
+        index: facts.index,
+        bytes: facts.bytes,
+        took_ms,
+        ..BackupReport::default()
+    };
+    let saved = BackupReport { on_shelf: save.to.is_some(), ..done(BackupKind::Saved, millis(began.elapsed())) };
+    tell(save, &saved, context).await?;
     if let Some(took_ms) = verified {
         tell(save, &done(BackupKind::Verified, took_ms), context).await?;
     }
-    Ok(Outcome::Done(Saved { file, verified: save.verify, encrypted, is_stdout, archive: facts }))
+    let test_ms = verified.unwrap_or_default();
+    Ok(Outcome::Done(Saved { file, verified: save.verify, test_ms, encrypted, is_stdout, archive: facts }))
 }
 
 /// Saves the answer of `/v1/snapshot` unchanged.
@@ -196,7 +236,7 @@ async fn container(save: &Save, file: &Path, context: &Context) -> anyhow::Resul
     draft.finish().await?;
     let (kind, took_ms) = (BackupKind::Saved, millis(began.elapsed()));
     let (index, bytes) = (saved.index, saved.file_bytes);
-    tell(save, &BackupReport { kind, failed: false, index, bytes, took_ms, on_shelf: false }, context).await?;
+    tell(save, &BackupReport { kind, index, bytes, took_ms, ..BackupReport::default() }, context).await?;
     if is_stdout { Ok(Exit::Done) } else { consul::show(&saved, context) }
 }
 
@@ -212,7 +252,7 @@ async fn tell(save: &Save, done: &BackupReport, context: &Context) -> anyhow::Re
         Err(error) => Err(error),
     };
     if let Err(error) = told {
-        context.output.note(&format!("This backup was not reported to the cluster: {error:#}"));
+        context.output.warn(&format!("This backup was not reported to the cluster: {error:#}"));
     }
     Ok(())
 }
@@ -220,7 +260,8 @@ async fn tell(save: &Save, done: &BackupReport, context: &Context) -> anyhow::Re
 impl Saved {
     pub(super) fn in_words(&self) -> String {
         let proof = match (self.verified, self.encrypted) {
-            (true, _) => "verified by a test restore",
+            (true, true) => "verified by a test restore, and encrypted",
+            (true, false) => "verified by a test restore",
             (false, true) => "encrypted",
             (false, false) => "compared",
         };
@@ -242,6 +283,7 @@ async fn receive(
     mut answer: Answer<'_>,
     draft: &mut Draft,
     recipients: &Recipients,
+    mut copy: Option<&mut Scratch>,
     facts: &ArchiveFacts,
     context: &Context,
 ) -> anyhow::Result<()> {
@@ -251,6 +293,9 @@ async fn receive(
     while let Some(chunk) = answer.chunk().await? {
         bar.inc(to_u64(chunk.len()));
         came.write_all(&chunk).context("compute the checksum")?;
+        if let Some(copy) = &mut copy {
+            copy.write(&chunk)?;
+        }
         match &mut encrypting {
             Some(encrypting) => encrypting.write(&chunk)?,
             None => draft.write(&chunk)?,

@@ -6,6 +6,7 @@ use super::{
     report,
 };
 use crate::{
+    backup_conf::BackupConf,
     context::Context,
     exit::{Exit, Stopped},
 };
@@ -42,9 +43,13 @@ pub(super) async fn has_leader(context: &Context) -> anyhow::Result<bool> {
     Ok(status(context).await?.leader.is_some())
 }
 
-/// Returns `None` if the node that was asked is the leader, otherwise the reason why another node acts.
+/// Returns `None` if the node that was asked is the leader or its host keeps backups of its own, otherwise the reason why another node acts.
 pub(super) async fn leaders(context: &Context) -> anyhow::Result<Option<String>> {
-    leads(&status(context).await?)
+    let status = status(context).await?;
+    if !status.members.is_empty() && BackupConf::read().has_own_copy() {
+        return Ok(None);
+    }
+    leads(&status)
 }
 
 fn leads(status: &ClusterStatus) -> anyhow::Result<Option<String>> {
@@ -70,6 +75,9 @@ pub(super) async fn rehearsal(place: &Location, context: &Context) -> anyhow::Re
     if status.cluster_id.is_empty() {
         return Ok(Err(format!("{name} is not in a cluster yet")));
     }
+    if BackupConf::read().has_own_copy() {
+        return Ok(newest(place, &status, context).await?.ok_or_else(|| format!("{place} has no backup yet")));
+    }
     if place.is_shared()
         && let Some(why) = leads(&status)?
     {
@@ -79,14 +87,17 @@ pub(super) async fn rehearsal(place: &Location, context: &Context) -> anyhow::Re
     let told = report::told(context).await?;
     let saved = told.on_shelf.or(told.saved);
     let Some(saved) = saved else { return Ok(Err("no backup was reported yet".to_owned())) };
-    let archives = backup_location::archives(place, context.output).await?;
-    let newest = archives.into_iter().find(|archive| archive.cluster_id == status.cluster_id);
-    Ok(match newest {
+    Ok(match newest(place, &status, context).await? {
         Some(newest) if newest.index >= saved.index => Ok(newest),
         Some(_) | None => {
             Err(format!("the backup of {}, index {}, is not in {place}: another node has it", saved.time, saved.index))
         }
     })
+}
+
+async fn newest(place: &Location, status: &ClusterStatus, context: &Context) -> anyhow::Result<Option<Shelved>> {
+    let archives = backup_location::archives(place, context.output).await?;
+    Ok(archives.into_iter().find(|archive| archive.cluster_id == status.cluster_id))
 }
 
 #[cfg(test)]

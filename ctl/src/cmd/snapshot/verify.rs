@@ -56,8 +56,10 @@ pub(super) fn in_words(verified: &VerifyAnswer) -> String {
 /// Restores the archive on trial. With `--report`, the node counts a failure.
 pub(super) async fn archive(verify: &Verify, context: &Context) -> anyhow::Result<Outcome<VerifyAnswer>> {
     let done = attempt(verify, context).await;
-    if done.is_err() && verify.report {
-        report::tell_failure(BackupKind::Verified, context).await;
+    if let Err(error) = &done
+        && verify.report
+    {
+        report::tell_failure(BackupKind::Verified, verify.newest.is_some().then_some(error), context).await;
     }
     done
 }
@@ -78,7 +80,9 @@ async fn attempt(verify: &Verify, context: &Context) -> anyhow::Result<Outcome<V
     }
     if verify.report {
         let VerifyAnswer { archive: ArchiveFacts { index, bytes, .. }, took_ms, .. } = verified;
-        let done = BackupReport { kind: BackupKind::Verified, failed: false, index, bytes, took_ms, on_shelf: false };
+        let on_shelf = verify.newest.is_some();
+        let done =
+            BackupReport { kind: BackupKind::Verified, index, bytes, took_ms, on_shelf, ..BackupReport::default() };
         report::tell(&done, context).await?;
     }
     Ok(Outcome::Done(verified))

@@ -1,17 +1,26 @@
 //! The credentials file that all S3 programs read, used if the environment has no keys.
 
+use super::variables::Variables;
 use crate::file::text_file;
 use anyhow::Context as _;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-use std::{collections::BTreeMap, env, io, path::PathBuf};
+use rustix::fs::{Access, access};
+use std::{collections::BTreeMap, io, path::PathBuf};
+
+/// The file of the services for backups.
+const OF_SERVICES: &str = "/etc/credstore/aws-credentials";
+
+/// Returns the file with the keys. That of the services comes first for their bucket, and last for others.
+fn file(variables: &Variables) -> Option<PathBuf> {
+    let of_services = Some(PathBuf::from(OF_SERVICES)).filter(|path| access(path, Access::READ_OK).is_ok());
+    let of_user = variables.get("HOME").map(|home| PathBuf::from(home).join(".aws/credentials"));
+    let of_user = of_user.filter(|path| of_services.is_none() || (path.exists() && !variables.is_configured()));
+    variables.get("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from).or(of_user).or(of_services)
+}
 
 /// Adds the keys of the file to the builder, unless it already has some.
-pub(super) fn added(builder: AmazonS3Builder) -> anyhow::Result<AmazonS3Builder> {
-    if env::var_os("AWS_ACCESS_KEY_ID").is_some() {
-        return Ok(builder);
-    }
-    let home = || env::var_os("HOME").map(|home| PathBuf::from(home).join(".aws/credentials"));
-    let Some(path) = env::var_os("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from).or_else(home) else {
+pub(super) fn added(builder: AmazonS3Builder, variables: &Variables) -> anyhow::Result<AmazonS3Builder> {
+    let Some(path) = file(variables).filter(|_| variables.get("AWS_ACCESS_KEY_ID").is_none()) else {
         return Ok(builder);
     };
     let text = match text_file(&path) {
@@ -20,7 +29,7 @@ pub(super) fn added(builder: AmazonS3Builder) -> anyhow::Result<AmazonS3Builder>
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(builder),
         Err(error) => return Err(error).with_context(|| format!("read {}", path.display())),
     };
-    let profile = env::var("AWS_PROFILE").unwrap_or_else(|_| "default".to_owned());
+    let profile = variables.get("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());
     let keys = section(&text, &profile);
     let wanted =
         |name: &str| keys.get(name).with_context(|| format!("{} has no {name} in [{profile}]", path.display()));

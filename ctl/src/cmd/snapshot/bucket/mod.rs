@@ -1,12 +1,14 @@
 //! A bucket of an object store with the S3 API. Archives are written once, and fetched as a whole.
 //!
-//! The library `object_store` signs requests, retries them and finds keys. Region, endpoint and keys come from the environment and from the
-//! files that all S3 programs read. If a store rejects a feature that not all stores support, the request is repeated without it.
+//! The library `object_store` signs requests, retries them and finds keys. Region, endpoint and keys come from the environment, `backup.conf`
+//! and the files that all S3 programs read. If a store rejects a feature that not all stores support, the request is repeated
+//! without it.
 
 mod credentials;
 mod http;
 mod progress;
 mod region;
+mod variables;
 
 use crate::{exit::unmet, file::Scratch, output::Output};
 use anyhow::{Context as _, anyhow};
@@ -27,6 +29,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
+use variables::Variables;
 
 /// Size of the parts of an upload or download. The minimum size that S3 allows is smaller.
 const PART_BYTES: u64 = 16 << 20;
@@ -118,10 +121,12 @@ impl Bucket {
         let backoff = BackoffConfig { init_backoff: RETRY_PAUSE, ..BackoffConfig::default() };
         // Only the time limits the retries, not their number.
         let retry = RetryConfig { backoff, max_retries: usize::MAX, retry_timeout: RETRY_TIME_MAX };
-        let builder = AmazonS3Builder::from_env();
+        let variables = Variables::of_bucket(&address.bucket);
+        let builder = variables.builder();
         let progress = Arc::new(Progress::new(output));
-        let connector = http::Connector { progress: progress.clone(), metadata: region::metadata(&builder) };
-        let builder = region::added(credentials::added(builder)?, &connector).await;
+        let connector =
+            http::Connector { progress: progress.clone(), metadata: region::metadata(&builder, &variables) };
+        let builder = region::added(credentials::added(builder, &variables)?, &variables, &connector).await;
         let builder = builder
             .with_bucket_name(&address.bucket)
             .with_metadata_endpoint(&connector.metadata)

@@ -38,7 +38,7 @@ impl Progress {
         if told.as_ref().is_some_and(|(before, at)| *before == trouble && at.elapsed() < AGAIN) {
             return;
         }
-        lock(&self.bar).suspend(|| self.output.note(&format!("{trouble}; trying again")));
+        lock(&self.bar).suspend(|| self.output.warn(&format!("{trouble}; trying again")));
         *told = Some((trouble, Instant::now()));
     }
 }

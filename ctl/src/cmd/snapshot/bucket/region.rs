@@ -1,6 +1,6 @@
 //! Finds the region of a bucket if none is configured: from the profile, or else from the EC2 instance.
 
-use super::{credentials::section, http::Connector};
+use super::{credentials::section, http::Connector, variables::Variables};
 use crate::file::text_file;
 use hyper::Request;
 use object_store::{
@@ -8,7 +8,7 @@ use object_store::{
     aws::{AmazonS3Builder, AmazonS3ConfigKey},
     client::{HttpConnector as _, HttpRequestBody},
 };
-use std::{env, path::PathBuf, time::Duration};
+use std::{path::PathBuf, time::Duration};
 use tokio::{sync::OnceCell, time};
 
 /// The metadata service of every EC2 instance.
@@ -20,21 +20,22 @@ const METADATA_WAIT: Duration = Duration::from_secs(2);
 static INSTANCE: OnceCell<Option<String>> = OnceCell::const_new();
 
 /// Returns the address of the metadata service.
-pub(super) fn metadata(builder: &AmazonS3Builder) -> String {
+pub(super) fn metadata(builder: &AmazonS3Builder, variables: &Variables) -> String {
     let named = builder.get_config_value(&AmazonS3ConfigKey::MetadataEndpoint);
-    let named = named.or_else(|| env::var("AWS_EC2_METADATA_SERVICE_ENDPOINT").ok());
+    let named = named.or_else(|| variables.get("AWS_EC2_METADATA_SERVICE_ENDPOINT"));
     named.map_or_else(|| METADATA.to_owned(), |endpoint| endpoint.trim_end_matches('/').to_owned())
 }
 
 /// Adds a region to the builder, if one can be found. A server that is named by its address needs no AWS region.
-pub(super) async fn added(builder: AmazonS3Builder, connector: &Connector) -> AmazonS3Builder {
+pub(super) async fn added(builder: AmazonS3Builder, variables: &Variables, connector: &Connector) -> AmazonS3Builder {
     let has = |key| builder.get_config_value(&key).is_some();
     if has(AmazonS3ConfigKey::Region) {
         return builder;
     }
     let is_elsewhere = has(AmazonS3ConfigKey::Endpoint) || has(AmazonS3ConfigKey::S3Endpoint);
-    let is_disabled = env::var("AWS_EC2_METADATA_DISABLED").is_ok_and(|value| value.eq_ignore_ascii_case("true"));
-    let region = match of_profile() {
+    let is_disabled =
+        variables.get("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    let region = match of_profile(variables) {
         None if !is_elsewhere && !is_disabled => INSTANCE.get_or_init(|| of_instance(connector)).await.clone(),
         region => region,
     };
@@ -45,14 +46,14 @@ pub(super) async fn added(builder: AmazonS3Builder, connector: &Connector) -> Am
 }
 
 /// Reads the region from the configuration file that all AWS programs use.
-fn of_profile() -> Option<String> {
-    let home = || env::var_os("HOME").map(|home| PathBuf::from(home).join(".aws/config"));
-    let path = env::var_os("AWS_CONFIG_FILE").map(PathBuf::from).or_else(home)?;
+fn of_profile(variables: &Variables) -> Option<String> {
+    let home = || variables.get("HOME").map(|home| PathBuf::from(home).join(".aws/config"));
+    let path = variables.get("AWS_CONFIG_FILE").map(PathBuf::from).or_else(home)?;
     let text = text_file(&path).ok()?;
     let section_of = |name: &str| Some((*section(&text, name).get("region")?).to_owned());
-    match env::var("AWS_PROFILE") {
-        Ok(profile) if profile != "default" => section_of(&format!("profile {profile}")),
-        Ok(_) | Err(_) => section_of("default"),
+    match variables.get("AWS_PROFILE") {
+        Some(profile) if profile != "default" => section_of(&format!("profile {profile}")),
+        Some(_) | None => section_of("default"),
     }
 }
 
@@ -123,11 +124,13 @@ mod tests {
             progress: Arc::new(Progress::new(Output::new(false))),
             metadata: "http://127.0.0.1:1".to_owned(),
         };
-        let region = async |builder| added(builder, &connector).await.get_config_value(&AmazonS3ConfigKey::Region);
+        let variables = Variables::of_bucket("bucket");
+        let region =
+            async |builder| added(builder, &variables, &connector).await.get_config_value(&AmazonS3ConfigKey::Region);
         let named = AmazonS3Builder::new().with_region("eu-west-1");
         assert_eq!(region(named).await.as_deref(), Some("eu-west-1"));
         let elsewhere = AmazonS3Builder::new().with_endpoint("http://127.0.0.1:9000");
-        let of_profile = of_profile();
+        let of_profile = of_profile(&variables);
         assert_eq!(region(elsewhere).await, of_profile);
     }
 }

@@ -7,8 +7,8 @@
 
 use crate::acl::shown_mode;
 use crate::backup::{
-    self, AccessPlan, Archive, ArchiveError, ArchiveFault, Chunker, Done, EphemeralKeys, Maker, Origin, ReportError,
-    Reported, RestoreError, Restored,
+    self, AccessPlan, Archive, ArchiveError, ArchiveFault, Chunker, Done, EphemeralKeys, Failure, JobResult, Maker,
+    Origin, ReportError, Reported, RestoreError, Restored,
 };
 use crate::cluster::audit::event;
 use crate::cluster::identity::JoinSetup;
@@ -25,11 +25,13 @@ use crate::http::routes::snapshot::consul::{receive, streamed};
 use crate::http::routes::snapshot::work_file::failed;
 use crate::issuer::Issuer;
 use crate::metrics;
-use crate::raft::Consistency;
+use crate::raft::{Consensus, Consistency};
 use crate::telemetry::chain;
-use konsul_api::archive::{ArchiveFacts, BackupDone, BackupKind, BackupReport, BackupStatus, RestoreAnswer};
+use konsul_api::archive::{
+    ArchiveFacts, BackupDone, BackupFailure, BackupKind, BackupReport, BackupStatus, RestoreAnswer,
+};
 use konsul_api::time::rfc3339;
-use konsul_state::Store;
+use konsul_state::{StateError, Store, View};
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -63,9 +65,11 @@ const ALLOW_CLUSTER_CHANGE: Param =
 
 impl Object<'_> for BackupReport {
     fn members(&mut self, list: &mut Members<'_>) {
-        let kinds = [("saved", BackupKind::Saved), ("verified", BackupKind::Verified)];
-        list.choice("kind", &mut self.kind, &kinds, "The operation on the archive.");
-        list.member("failed", &mut self.failed, "Whether the operation failed. The other members are then ignored.");
+        let kinds = BackupKind::ALL.map(|kind| (kind.word(), kind));
+        list.choice("kind", &mut self.kind, &kinds, "The operation.");
+        list.member("failed", &mut self.failed, "Whether the operation failed. The numbers are then ignored.");
+        list.member("cause", &mut self.cause, "Why it failed. With a cause, it is a problem until it succeeds.");
+        list.member("resolved", &mut self.resolved, "Whether the report only ends such a problem of this node.");
         list.member("index", &mut self.index, "The log index of the archive.");
         list.member("bytes", &mut self.bytes, "The size of the archive.");
         list.member("took_ms", &mut self.took_ms, "The duration of the operation.");
@@ -195,38 +199,56 @@ async fn report(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Ap
         let shape = "{\"kind\": \"saved\" or \"verified\", \"index\": N, \"bytes\": N, \"took_ms\": N}, with \"failed\": true if it did, and \"on_shelf\": true if it is where the newest is looked for";
         ApiError::bad_request(format!("backup report: {why}; send {shape}"))
     })?;
-    let kind = match told.kind {
-        BackupKind::Saved => metrics::BackupKind::Saved,
-        BackupKind::Verified => metrics::BackupKind::Verified,
-    };
-    if told.failed {
-        // Not written to the log, because a missing leader may be the reason for the failure.
-        context.host.metrics.backup.count_failure(kind);
-        let reported = Reported::of(&context.cluster.consensus.state().view()?)?;
-        return Ok(request.serialized(&status_of(&reported)));
-    }
+    let consensus = &context.cluster.consensus;
+    let node_id = consensus.identity().node_id;
     let time_ms = context.host.clock.wall().as_millis();
-    let done = Done { time_ms, index: told.index, bytes: told.bytes, took_ms: told.took_ms };
-    let on_shelf = told.on_shelf && told.kind == BackupKind::Saved;
-    let reported = backup::report(&context.cluster.consensus, kind, done, on_shelf).await?;
-    Ok(request.serialized(&status_of(&reported)))
+    let of_archive = match told.kind {
+        BackupKind::Saved => Some(metrics::BackupKind::Saved),
+        BackupKind::Verified => Some(metrics::BackupKind::Verified),
+        BackupKind::Log | BackupKind::Settings => None,
+    };
+    let result = match of_archive {
+        counted if told.failed => {
+            // Counted outside of the log, because a missing leader may be the reason for the failure.
+            if let Some(kind) = counted {
+                context.host.metrics.backup.count_failure(kind);
+            }
+            let failure = Failure { node_id, since_ms: time_ms, cause: told.cause, is_of_cluster: told.on_shelf };
+            (!failure.cause.is_empty() && consensus.leader().is_some()).then_some(JobResult::Failed(failure))
+        }
+        Some(kind) if !told.resolved => {
+            let done = Done { time_ms, index: told.index, bytes: told.bytes, took_ms: told.took_ms };
+            backup::report(consensus, kind, done, told.on_shelf).await?;
+            told.on_shelf.then_some(JobResult::Succeeded { node_id })
+        }
+        Some(_) | None => Some(JobResult::Resolved { node_id }),
+    };
+    if let Some(result) = result {
+        backup::record_result(consensus, told.kind, &result).await?;
+    }
+    Ok(request.serialized(&status_of(&consensus.state().view()?, consensus)?))
 }
 
 /// `GET /v1/cluster/backup`: returns the status of the backups.
 async fn status(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let reported = Reported::of(&context.requested_view(request.options).await?)?;
-    Ok(request.serialized(&status_of(&reported)))
+    let view = context.requested_view(request.options).await?;
+    Ok(request.serialized(&status_of(&view, &context.cluster.consensus)?))
 }
 
-fn status_of(reported: &Reported) -> BackupStatus {
+fn status_of(view: &View, consensus: &Consensus) -> Result<BackupStatus, StateError> {
     let done = |done: Done| BackupDone {
         time: rfc3339(done.time_ms),
         index: done.index,
         bytes: done.bytes,
         took_ms: done.took_ms,
     };
-    let Reported { saved, verified, on_shelf } = *reported;
-    BackupStatus { saved: saved.map(done), verified: verified.map(done), on_shelf: on_shelf.map(done) }
+    let of_member = |(kind, failure): (BackupKind, Failure)| {
+        let node = consensus.member(failure.node_id)?.info.name;
+        Some(BackupFailure { kind, node, since: rfc3339(failure.since_ms), cause: failure.cause })
+    };
+    let Reported { saved, verified, on_shelf } = Reported::of(view)?;
+    let failures = backup::failures(view)?.into_iter().filter_map(of_member).collect();
+    Ok(BackupStatus { saved: saved.map(done), verified: verified.map(done), on_shelf: on_shelf.map(done), failures })
 }
 
 impl From<ReportError> for ApiError {

@@ -1,0 +1,204 @@
+//! The only reader of `/etc/konsul/backup.conf`, the settings of backups and notifications.
+//!
+//! systemd passes the file to the services as their environment. A command that an operator runs reads it here, in the same way. The file
+//! may contain secrets, so no type has `Debug`, and no description of a line contains its value.
+
+mod syntax;
+
+use konsul_api::text;
+use object_store::aws::AmazonS3ConfigKey;
+use std::{collections::BTreeMap, env, fs, io, path::PathBuf};
+use syntax::Line;
+
+pub(crate) const FILE: &str = "/etc/konsul/backup.conf";
+
+pub(crate) const BACKUP_TO: &str = "KONSUL_BACKUP_TO";
+pub(crate) const BACKUP_OPTIONS: &str = "KONSUL_BACKUP_OPTIONS";
+pub(crate) const BACKUP_KEEP: &str = "KONSUL_BACKUP_KEEP";
+pub(crate) const BACKUP_OWN_COPY: &str = "KONSUL_BACKUP_OWN_COPY";
+pub(crate) const ARCHIVE_KEEP: &str = "KONSUL_ARCHIVE_KEEP";
+pub(crate) const ARCHIVE_OPTIONS: &str = "KONSUL_ARCHIVE_OPTIONS";
+pub(crate) const VERIFY_OPTIONS: &str = "KONSUL_VERIFY_OPTIONS";
+pub(crate) const NOTIFY_TO: &str = "KONSUL_NOTIFY_TO";
+pub(crate) const NOTIFY_FORMAT: &str = "KONSUL_NOTIFY_FORMAT";
+pub(crate) const NOTIFY_AFTER: &str = "KONSUL_NOTIFY_AFTER";
+
+/// The variables that have an effect on the services, besides those of the S3 library.
+#[rustfmt::skip]
+const KNOWN: &[&str] = &[
+    BACKUP_TO, BACKUP_OPTIONS, BACKUP_KEEP, BACKUP_OWN_COPY, ARCHIVE_KEEP, ARCHIVE_OPTIONS, VERIFY_OPTIONS,
+    NOTIFY_TO, NOTIFY_FORMAT, NOTIFY_AFTER,
+    "KONSUL_HTTP_ADDR", "KONSUL_HTTP_TOKEN", "KONSUL_HTTP_TOKEN_FILE", "KONSUL_CACERT", "KONSUL_CLIENT_CERT", "KONSUL_CLIENT_KEY",
+    "CONSUL_HTTP_ADDR", "CONSUL_HTTP_TOKEN", "CONSUL_HTTP_TOKEN_FILE", "CONSUL_CACERT", "CONSUL_CLIENT_CERT", "CONSUL_CLIENT_KEY",
+    "CONSUL_CAPATH", "CONSUL_HTTP_SSL", "CONSUL_HTTP_SSL_VERIFY", "CONSUL_TLS_SERVER_NAME",
+    "AWS_REGION", "AWS_ENDPOINT_URL", "AWS_PROFILE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE",
+    "AWS_EC2_METADATA_DISABLED", "AWS_EC2_METADATA_SERVICE_ENDPOINT",
+    "HOME", "PATH", "TMPDIR", "TZ", "SSL_CERT_FILE", "SSL_CERT_DIR",
+];
+/// A known name is suggested for an unknown one that is at least this similar.
+const SIMILARITY_MIN: f64 = 0.5;
+
+/// Whether the file could be read.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// This host does not have the package.
+    #[default]
+    Missing,
+    /// Usually only root may read it.
+    Denied,
+    Read,
+}
+
+/// The settings.
+#[derive(Default)]
+pub(crate) struct BackupConf {
+    pub(crate) access: Access,
+    values: BTreeMap<String, String>,
+    /// The lines that have no effect, or another one than they seem to have. Each is described in one sentence.
+    pub(crate) mistakes: Vec<String>,
+}
+
+impl BackupConf {
+    /// Returns the settings for a command: its environment, and the file for variables that are not set there.
+    pub(crate) fn read() -> Self {
+        let mut conf = Self::of_file();
+        conf.values
+            .extend(env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())));
+        conf
+    }
+
+    /// Returns the settings of the file alone. A service has no permission to read it, and gets a copy as a credential.
+    pub(crate) fn of_file() -> Self {
+        let copy = env::var_os("CREDENTIALS_DIRECTORY").map(|dir| PathBuf::from(dir).join("backup.conf"));
+        match fs::read(copy.filter(|copy| copy.exists()).unwrap_or_else(|| FILE.into())) {
+            Ok(bytes) => Self::parse(&bytes),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Self::default(),
+            Err(_) => Self { access: Access::Denied, ..Self::default() },
+        }
+    }
+
+    pub(crate) fn parse(bytes: &[u8]) -> Self {
+        let mut conf = Self { access: Access::Read, ..Self::default() };
+        let is_marked = text::to_utf8(bytes).is_ok_and(|read| read != bytes);
+        if is_marked || bytes.contains(&0) {
+            let text = "it begins with a byte order mark, or is in UTF-16, so systemd ignores settings; save it as plain UTF-8";
+            conf.mistakes.push(text.to_owned());
+        }
+        if bytes.contains(&0) {
+            return conf;
+        }
+        let mut numbers = BTreeMap::new();
+        for Line { number, name, value, trap } in syntax::lines(bytes) {
+            conf.mistakes.extend(trap.map(|trap| format!("line {number}: {trap}")));
+            let Some(value) = value else {
+                let is_ignored = trap.is_none() && !(is_marked && number == 1);
+                conf.mistakes.extend(is_ignored.then(|| format!("line {number} has no effect: it has no =")));
+                continue;
+            };
+            let (Ok(name), Ok(value)) = (String::from_utf8(name), String::from_utf8(value)) else {
+                conf.mistakes = vec![format!("line {number} is not in UTF-8, so systemd ignores the whole file")];
+                conf.values.clear();
+                return conf;
+            };
+            if let Some(why) = why_ignored(&name) {
+                conf.mistakes.push(format!("line {number} has no effect: {why}"));
+                continue;
+            }
+            let earlier = numbers.insert(name.clone(), number).filter(|_| conf.value(&name) != Some(&value));
+            conf.mistakes.extend(earlier.map(|at| format!("line {at} has no effect: line {number} sets {name} again")));
+            conf.values.insert(name, value);
+        }
+        conf
+    }
+
+    pub(crate) fn value(&self, name: &str) -> Option<&str> {
+        self.values.get(name).map(String::as_str)
+    }
+
+    /// Returns all variables with their values.
+    pub(crate) fn variables(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.values.iter().map(|(name, value)| (name.as_str(), value.as_str()))
+    }
+
+    /// Returns the options in a variable.
+    pub(crate) fn options(&self, name: &str) -> Vec<String> {
+        syntax::words(self.value(name).unwrap_or_default())
+    }
+
+    /// Returns whether this host keeps backups of its own, also while another one leads.
+    pub(crate) fn has_own_copy(&self) -> bool {
+        self.value(BACKUP_OWN_COPY) == Some("yes")
+    }
+
+    /// Returns whether this user cannot know the settings of backups. The environment of a service always names their destination.
+    pub(crate) fn is_hidden(&self) -> bool {
+        self.access == Access::Denied && self.value(BACKUP_TO).is_none()
+    }
+}
+
+/// Returns the setting of the S3 library that a variable stands for.
+pub(crate) fn s3_key(name: &str) -> Option<AmazonS3ConfigKey> {
+    name.starts_with("AWS_").then(|| name.to_ascii_lowercase().parse().ok()).flatten()
+}
+
+/// Returns why a variable with this name has no effect, if it has none.
+fn why_ignored(name: &str) -> Option<String> {
+    if name.split_whitespace().next() == Some("export") {
+        return Some("systemd does not know `export`; remove that word".to_owned());
+    }
+    // Such a name may be a part of a secret.
+    if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
+        return Some("it does not begin with NAME=".to_owned());
+    }
+    if KNOWN.contains(&name) || s3_key(name).is_some() {
+        return None;
+    }
+    let similarity = |known: &&&str| strsim::normalized_levenshtein(&name.to_ascii_uppercase(), known);
+    let closest = KNOWN.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
+    let hint =
+        closest.filter(|known| similarity(known) >= SIMILARITY_MIN).map(|known| format!("; did you mean {known}?"));
+    Some(format!("{name} is not a setting{}", hint.unwrap_or_default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_packaged_file_has_no_mistake_and_each_example_in_it_is_a_setting() {
+        let packaged = include_str!("../../../packaging/backup.conf");
+        assert_eq!(BackupConf::parse(packaged.as_bytes()).mistakes, [""; 0]);
+        for example in packaged.lines().filter_map(|line| line.strip_prefix('#')).filter(|line| !line.starts_with(' '))
+        {
+            let conf = BackupConf::parse(example.as_bytes());
+            assert_eq!((conf.variables().count(), conf.mistakes.len()), (1, 0), "{example}");
+        }
+    }
+
+    #[test]
+    fn a_line_that_does_not_do_what_it_seems_to_is_named_without_its_value() {
+        let table: [(&[u8], &str, Option<&str>); 12] = [
+            (b"\nexport KONSUL_BACKUP_TO=/secret\n", "line 2 has no effect: systemd does not know `export`", None),
+            (b"KONSUL_BACKUP_T0=/secret", "is not a setting; did you mean KONSUL_BACKUP_TO?", None),
+            (b"backup_to=/secret", "did you mean KONSUL_BACKUP_TO?", None),
+            (b"AWS_REGOIN=secret", "did you mean AWS_REGION?", None),
+            (b"KONSUL_BACKUP_TO /secret", "line 1 has no effect: it has no =", None),
+            (b"https://h/secret?a=b", "line 1 has no effect: it does not begin with NAME=", None),
+            (b"KONSUL_BACKUP_TO=/secret\nKONSUL_BACKUP_TO=/b", "line 1 has no effect: line 2 sets", Some("/b")),
+            (b"KONSUL_BACKUP_TO=/b # secret", "line 1: a comment behind a value", Some("/b # secret")),
+            (b"KONSUL_BACKUP_TO=\"/b\nTZ=secret", "line 1: a quote is not closed", Some("/b\nTZ=secret")),
+            (b"# a \\\nKONSUL_BACKUP_TO=/secret", "line 1: the backslash at its end", Some("/secret")),
+            (b"KONSUL_BACKUP_TO=/b\nTZ=secret\xfc", "line 2 is not in UTF-8", None),
+            (b"\xff\xfeK\0=\0", "or is in UTF-16", None),
+        ];
+        for (file, expected, destination) in table {
+            let conf = BackupConf::parse(file);
+            let [mistake] = conf.mistakes.as_slice() else { panic!("{expected}: {:?}", conf.mistakes) };
+            assert!(mistake.contains(expected) && !mistake.contains("secret"), "{mistake}");
+            assert_eq!(conf.value(BACKUP_TO), destination, "{mistake}");
+        }
+        let marked = BackupConf::parse(b"\xef\xbb\xbfKONSUL_BACKUP_TO=/b\n");
+        assert!(marked.mistakes[0].contains("byte order mark") && marked.value(BACKUP_TO).is_none());
+        assert_eq!(BackupConf::parse(b"# f\xfcr\nKONSUL_BACKUP_TO=/b\r\nKONSUL_BACKUP_TO='/b'\n").mistakes, [""; 0]);
+    }
+}

@@ -1,0 +1,179 @@
+//! The syntax of systemd's `EnvironmentFile=`, which differs from that of a shell: see systemd.exec(5).
+
+use std::{iter::Peekable, slice::Iter};
+
+/// A line of the file, together with the lines that continue it.
+#[derive(Default)]
+pub(super) struct Line {
+    /// The number of its first line, from 1.
+    pub(super) number: usize,
+    pub(super) name: Vec<u8>,
+    /// `None`: the line has no `=`.
+    pub(super) value: Option<Vec<u8>>,
+    /// What systemd reads differently than the author probably expects.
+    pub(super) trap: Option<&'static str>,
+}
+
+struct Reader<'b> {
+    bytes: Peekable<Iter<'b, u8>>,
+    line: usize,
+}
+
+fn is_break(byte: u8) -> bool {
+    matches!(byte, b'\n' | b'\r')
+}
+
+fn is_blank(byte: u8) -> bool {
+    matches!(byte, b' ' | b'\t')
+}
+
+/// Returns all lines except for empty ones and plain comments.
+pub(super) fn lines(bytes: &[u8]) -> Vec<Line> {
+    let mut reader = Reader { bytes: bytes.iter().peekable(), line: 1 };
+    let mut found = Vec::new();
+    loop {
+        reader.take_while(|byte| is_blank(byte) || is_break(byte));
+        let mut line = Line { number: reader.line, ..Line::default() };
+        match reader.bytes.peek() {
+            None => return found,
+            Some(b'#' | b';') => {
+                line.trap = reader.comment();
+                found.extend(line.trap.is_some().then_some(line));
+            }
+            Some(_) => {
+                line.name = reader.take_while(|byte| byte != b'=' && !is_break(byte)).trim_ascii_end().to_vec();
+                if reader.next_if(|byte| byte == b'=').is_some() {
+                    line.value = Some(reader.value(&mut line.trap));
+                }
+                found.push(line);
+            }
+        }
+    }
+}
+
+impl Reader<'_> {
+    fn next_if(&mut self, is_wanted: impl Fn(u8) -> bool) -> Option<u8> {
+        let byte = *self.bytes.next_if(|byte| is_wanted(**byte))?;
+        self.line += usize::from(byte == b'\n');
+        Some(byte)
+    }
+
+    fn any(&mut self) -> Option<u8> {
+        self.next_if(|_| true)
+    }
+
+    fn take_while(&mut self, is_wanted: impl Fn(u8) -> bool) -> Vec<u8> {
+        std::iter::from_fn(|| self.next_if(&is_wanted)).collect()
+    }
+
+    /// Skips a comment. Returns a trap if a backslash at its end hides a setting, as it does before systemd 254.
+    fn comment(&mut self) -> Option<&'static str> {
+        let text = self.take_while(|byte| !is_break(byte));
+        let is_continued = text.iter().rev().take_while(|byte| **byte == b'\\').count() % 2 == 1;
+        let is_setting = |byte: &&u8| byte.is_ascii_alphabetic();
+        let hides =
+            is_continued && self.next_if(|byte| byte == b'\n').is_some() && self.bytes.peek().is_some_and(is_setting);
+        hides.then_some("the backslash at its end lets some versions of systemd ignore the next line")
+    }
+
+    /// Reads a value: any number of quoted parts, and then the rest of the line, in which quotes have no meaning.
+    fn value(&mut self, trap: &mut Option<&'static str>) -> Vec<u8> {
+        const COMMENT: &str = "a comment behind a value becomes a part of it; move the comment to a line of its own";
+        let mut value = Vec::new();
+        let mut follows_blank = !self.take_while(is_blank).is_empty();
+        while let Some(quote) = self.next_if(|byte| matches!(byte, b'\'' | b'"')) {
+            if !self.quoted(quote, &mut value) {
+                *trap = Some("a quote is not closed, so the rest of the file becomes a part of the value");
+            }
+            follows_blank = !self.take_while(is_blank).is_empty();
+        }
+        // The length without blanks at the end.
+        let mut length = value.len();
+        while let Some(byte) = self.next_if(|byte| !is_break(byte)) {
+            match byte {
+                b'\\' => value.extend(self.any().filter(|escaped| !is_break(*escaped))),
+                _ => value.push(byte),
+            }
+            if byte == b'#' && follows_blank {
+                *trap = Some(COMMENT);
+            }
+            follows_blank = is_blank(byte);
+            if !follows_blank {
+                length = value.len();
+            }
+        }
+        value.truncate(length);
+        value
+    }
+
+    /// Appends the text up to the closing quote. Returns whether there is one.
+    fn quoted(&mut self, quote: u8, value: &mut Vec<u8>) -> bool {
+        while let Some(byte) = self.any() {
+            match byte {
+                _ if byte == quote => return true,
+                b'\\' if quote == b'"' => match self.any() {
+                    None | Some(b'\n') => {}
+                    Some(escaped @ (b'"' | b'\\' | b'`' | b'$')) => value.push(escaped),
+                    Some(other) => value.extend([byte, other]),
+                },
+                _ => value.push(byte),
+            }
+        }
+        false
+    }
+}
+
+/// Splits a value into the arguments that `$NAME` becomes in the command line of a unit.
+pub(super) fn words(value: &str) -> Vec<String> {
+    let mut words = Vec::new();
+    let mut word: Option<String> = None;
+    let mut quote = None;
+    let mut characters = value.chars();
+    while let Some(character) = characters.next() {
+        match (character, quote) {
+            ('\\', _) => word.get_or_insert_default().extend(characters.next()),
+            (_, Some(open)) if character == open => quote = None,
+            ('\'' | '"', None) => {
+                quote = Some(character);
+                word.get_or_insert_default();
+            }
+            (' ' | '\t' | '\n' | '\r', None) => words.extend(word.take()),
+            _ => word.get_or_insert_default().push(character),
+        }
+    }
+    words.extend(word);
+    words
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_those_that_systemd_passes_to_a_service() {
+        let table: [(&[u8], &str); 12] = [
+            (b"A=x", "x"),
+            (b"  A = x y \t\r\n", "x y"),
+            (b"# f\xfcr\n; too\nA=x\n", "x"),
+            (b"A='x \\ \"y\"'\n", "x \\ \"y\""),
+            (b"A=\"x \\\" \\$ \\n\\\ny\"\n", "x \" $ \\ny"),
+            (b"A=\"x\" 'y' z\"w\"\n", "xyz\"w\""),
+            (b"A=x \\\n  y\n", "x   y"),
+            (b"A=x\\ \n", "x "),
+            (b"A=$HOME/x#y\n", "$HOME/x#y"),
+            (b"A=/mnt # the NAS\n", "/mnt # the NAS"),
+            (b"A=\n", ""),
+            (b"A=\"x\nB=y\n", "x\nB=y\n"),
+        ];
+        for (file, expected) in table {
+            let found: Vec<_> = lines(file).into_iter().map(|line| (line.name, line.value)).collect();
+            assert_eq!(found, [(b"A".to_vec(), Some(expected.into()))], "{}", file.escape_ascii());
+        }
+    }
+
+    #[test]
+    fn options_are_split_at_blanks_outside_of_quotes() {
+        let found = words(r#" --recipient "ssh-ed25519 AAAA"  --a='b c' d\ e '' "#);
+        assert_eq!(found, ["--recipient", "ssh-ed25519 AAAA", "--a=b c", "d e", ""]);
+    }
+}

@@ -1,0 +1,116 @@
+//! `konsulctl notify --test` asks the running service to send the message. So the test has the user, the sandbox and the settings of real
+//! messages. A request is one line, and so is the answer; both are JSON.
+
+use super::{message::Message, settings::Settings};
+use crate::{backup_conf::FILE, duration::now_ms, exit::unmet, file};
+use anyhow::{Context as _, anyhow};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::{
+    convert::Infallible,
+    env, io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
+    net::{UnixListener, UnixStream},
+    time::{Instant, sleep, timeout},
+};
+
+/// Only root and the service may enter it.
+const DIRECTORY: &str = "/run/konsul-notify";
+const NAME: &str = "test.sock";
+const LINE_BYTES_MAX: u64 = 64 << 10;
+/// Timeout for a request, and for the socket of a service that has just been started.
+const WAIT: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_millis(100);
+
+#[derive(Serialize, Deserialize)]
+struct Request {
+    cluster: String,
+    /// The checksum of the settings in the file.
+    settings: String,
+}
+
+/// The answer of the receiver, or the reason of the failure.
+type Answer = Result<String, String>;
+
+/// Returns the directory that systemd has created for this service.
+fn own_directory() -> Option<PathBuf> {
+    env::var_os("RUNTIME_DIRECTORY").map(PathBuf::from)
+}
+
+/// Opens the socket, if this process is the service.
+pub(super) fn listen() -> anyhow::Result<Option<UnixListener>> {
+    let Some(path) = own_directory().map(|dir| dir.join(NAME)) else { return Ok(None) };
+    file::remove(&path)?;
+    UnixListener::bind(&path).map(Some).with_context(|| format!("listen on {}", path.display()))
+}
+
+/// Answers one request after the other.
+pub(super) async fn serve(listener: Option<UnixListener>, settings: &Settings) -> Infallible {
+    let Some(listener) = listener else { return std::future::pending().await };
+    loop {
+        // The client reports a broken connection.
+        if answer(&listener, settings).await.is_err() {
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+async fn answer(listener: &UnixListener, settings: &Settings) -> anyhow::Result<()> {
+    let (mut stream, _) = listener.accept().await?;
+    let request: Request = timeout(WAIT, receive(&mut stream)).await??;
+    let answer: Answer = if request.settings == settings.checksum {
+        settings.send(&Message::test(&request.cluster, now_ms())).await.map_err(|error| format!("{error:#}"))
+    } else {
+        Err(format!("the service has other settings than {FILE}; run: systemctl restart konsul-notify"))
+    };
+    send(&mut stream, &answer).await
+}
+
+/// Lets the service send a test message, and returns the answer of the receiver. `None`: this host has no such service.
+pub(super) async fn ask(cluster: &str, settings: &Settings) -> anyhow::Result<Option<String>> {
+    let Some(mut stream) = connect().await? else { return Ok(None) };
+    send(&mut stream, &Request { cluster: cluster.to_owned(), settings: settings.checksum.clone() }).await?;
+    let answer: Answer = receive(&mut stream).await.context("konsul-notify.service did not answer")?;
+    answer.map(Some).map_err(|error| anyhow!(error))
+}
+
+async fn connect() -> anyhow::Result<Option<UnixStream>> {
+    let paths = own_directory().into_iter().chain([DIRECTORY.into()]).map(|dir| dir.join(NAME));
+    let paths: Vec<PathBuf> = paths.collect();
+    let is_expected = Path::new("/run/systemd/system").is_dir()
+        && ["/lib", "/usr/lib"].iter().any(|lib| Path::new(lib).join("systemd/system/konsul-notify.service").exists());
+    let end = Instant::now() + WAIT;
+    loop {
+        for path in &paths {
+            match UnixStream::connect(path).await {
+                Ok(stream) => return Ok(Some(stream)),
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                    return Err(unmet("only root may ask konsul-notify.service; run this with sudo"));
+                }
+                Err(_) => {}
+            }
+        }
+        if !is_expected {
+            return Ok(None);
+        }
+        if Instant::now() >= end {
+            return Err(unmet("konsul-notify.service does not answer; run: systemctl restart konsul-notify"));
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+async fn send(stream: &mut UnixStream, value: &impl Serialize) -> anyhow::Result<()> {
+    let mut line = serde_json::to_vec(value)?;
+    line.push(b'\n');
+    Ok(stream.write_all(&line).await?)
+}
+
+async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> anyhow::Result<T> {
+    let mut line = String::new();
+    BufReader::new(stream.take(LINE_BYTES_MAX)).read_line(&mut line).await?;
+    Ok(serde_json::from_str(&line)?)
+}

@@ -1,0 +1,96 @@
+//! Whether `snapshot follow` gets the log to the backup destination, and the reports about it.
+
+use super::report;
+use crate::{
+    client::ClientError,
+    context::Context,
+    exit::{Exit, Stopped},
+    output::Output,
+};
+use konsul_api::archive::BackupKind;
+use std::{cell::RefCell, convert::Infallible, pin::pin, time::Duration};
+use tokio::time::{sleep, timeout};
+
+/// A destination that takes longer for a segment or a list has failed, although the request to a bucket is repeated for minutes.
+const SLOW: Duration = Duration::from_secs(45);
+
+/// The present failure of one half of the command.
+#[derive(Default)]
+pub(super) struct Fault(RefCell<Option<String>>);
+
+impl Fault {
+    /// Prints a failure, unless it is the same as before.
+    pub(super) fn set(&self, cause: String, output: Output) {
+        if self.0.borrow().as_ref() != Some(&cause) {
+            output.error(&format!("{cause}; trying again"));
+            self.0.replace(Some(cause));
+        }
+    }
+
+    pub(super) fn clear(&self) {
+        self.0.take();
+    }
+
+    /// Waits for an operation on the destination, and counts it as a failure while it is overdue.
+    pub(super) async fn unless_quick<T>(&self, operation: impl Future<Output = T>, output: Output) -> T {
+        let mut operation = pin!(operation);
+        if let Ok(done) = timeout(SLOW, &mut operation).await {
+            return done;
+        }
+        self.set(format!("the backup destination has not answered for {SLOW:?}"), output);
+        operation.await
+    }
+}
+
+/// Returns whether an error only means that the node or its leader is away. The cluster reports that itself.
+pub(super) fn is_outage(error: &anyhow::Error) -> bool {
+    let is_away = |error: &ClientError| error.is_silence() || error.is_leaderless() || error.status() == Some(503);
+    error.chain().filter_map(|cause| cause.downcast_ref()).any(is_away)
+        || error.downcast_ref::<Stopped>().is_some_and(|stopped| stopped.exit == Exit::Leaderless)
+}
+
+/// The failures of both halves.
+#[derive(Default)]
+pub(super) struct LogHealth {
+    pub(super) reading: Fault,
+    pub(super) writing: Fault,
+}
+
+impl LogHealth {
+    /// Reports failures and mistakes in the settings after each pause, because a node without a leader cannot record them. Reports their
+    /// absence until the node has accepted that once.
+    pub(super) async fn report(&self, pause: Duration, context: &Context) -> Infallible {
+        let mistakes = report::mistakes();
+        for mistake in mistakes.iter().flatten() {
+            context.output.error(&format!("backup.conf: {mistake}"));
+        }
+        let mut resolved = Vec::new();
+        loop {
+            sleep(pause).await;
+            let fault = [&self.writing, &self.reading].into_iter().find_map(|fault| fault.0.borrow().clone());
+            let faults = Vec::from_iter(fault);
+            for (kind, causes) in [(BackupKind::Log, Some(&faults)), (BackupKind::Settings, mistakes.as_ref())] {
+                let Some(causes) = causes.filter(|causes| !causes.is_empty() || !resolved.contains(&kind)) else {
+                    continue;
+                };
+                resolved.retain(|other| *other != kind);
+                // The journal has the failure itself, and the next round repeats the report.
+                if report::tell_causes(kind, causes, context).await.is_ok() && causes.is_empty() {
+                    resolved.push(kind);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_leader_is_no_failure_of_the_archived_log_but_a_full_disk_is() {
+        assert!(is_outage(&Stopped::because(Exit::Leaderless, "no leader").context("save")));
+        assert!(is_outage(&ClientError::Unreachable(Vec::new()).into()));
+        assert!(!is_outage(&anyhow::anyhow!("the disk is nearly full")));
+    }
+}

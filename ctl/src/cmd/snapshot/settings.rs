@@ -1,0 +1,97 @@
+//! Judges `backup.conf` as a whole: its lines, and the command lines that the units make of its values.
+
+use super::Snapshot;
+use crate::{
+    backup_conf::{
+        ARCHIVE_KEEP, ARCHIVE_OPTIONS, BACKUP_KEEP, BACKUP_OPTIONS, BACKUP_OWN_COPY, BACKUP_TO, BackupConf,
+        VERIFY_OPTIONS,
+    },
+    cmd::notify,
+    global_options::Global,
+};
+use clap::{Args as _, Subcommand as _, error::ErrorKind};
+use std::path::Path;
+
+/// Each variable with options, and the command to which a unit appends them.
+const COMMANDS: [(&str, &str); 5] = [
+    (BACKUP_OPTIONS, "save --scheduled --report --to /"),
+    (BACKUP_KEEP, "prune --scheduled /"),
+    (ARCHIVE_KEEP, "follow --scheduled --to /"),
+    (ARCHIVE_OPTIONS, "follow --scheduled --to /"),
+    (VERIFY_OPTIONS, "verify --scheduled --report --newest /"),
+];
+
+/// Returns everything that is wrong, each in one sentence.
+pub(crate) fn mistakes(conf: &BackupConf) -> Vec<String> {
+    let mut found = conf.mistakes.clone();
+    if conf.value(BACKUP_TO).is_some_and(|to| !Path::new(to).is_absolute() && !to.starts_with("s3://")) {
+        found.push(format!("{BACKUP_TO} is neither an absolute path nor an address like s3://bucket/prefix"));
+    }
+    if conf.value(BACKUP_OWN_COPY).is_some_and(|own| !["yes", "no"].contains(&own)) {
+        found.push(format!("{BACKUP_OWN_COPY} is neither yes nor no"));
+    }
+    for (name, command) in COMMANDS.into_iter().filter(|(name, _)| conf.value(name).is_some()) {
+        found.extend(refusal(command, conf.options(name)).map(|why| format!("{name}: {why}")));
+    }
+    found.extend(notify::check_settings(conf).err().map(|error| error.to_string()));
+    found
+}
+
+/// Returns why the parser of the command line refuses these options, if it does.
+fn refusal(command: &str, options: Vec<String>) -> Option<String> {
+    let parser =
+        Snapshot::augment_subcommands(Global::augment_args(clap::Command::new("snapshot").no_binary_name(true)));
+    let error = parser.try_get_matches_from(command.split(' ').map(str::to_owned).chain(options)).err()?;
+    let text = error.to_string();
+    let first = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
+    // The cluster shows this text, and a stray word may be a key.
+    let is_stray = error.kind() != ErrorKind::ValueValidation && !first.contains("'--");
+    Some(if is_stray { "it has a word that belongs to no option" } else { first }.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn found(file: &str) -> Vec<String> {
+        mistakes(&BackupConf::parse(file.as_bytes()))
+    }
+
+    #[test]
+    fn a_value_that_a_service_would_refuse_is_a_mistake() {
+        for (file, expected) in [
+            ("KONSUL_BACKUP_TO=~/backups", "KONSUL_BACKUP_TO is neither an absolute path"),
+            ("KONSUL_BACKUP_TO=", "KONSUL_BACKUP_TO is neither an absolute path"),
+            ("KONSUL_BACKUP_OWN_COPY=true", "KONSUL_BACKUP_OWN_COPY is neither yes nor no"),
+            ("KONSUL_BACKUP_OPTIONS=--recipent age1x", "KONSUL_BACKUP_OPTIONS: unexpected argument '--recipent'"),
+            ("KONSUL_BACKUP_OPTIONS=age1x", "KONSUL_BACKUP_OPTIONS: "),
+            (
+                "KONSUL_ARCHIVE_OPTIONS=AGE-SECRET-KEY-1X",
+                "KONSUL_ARCHIVE_OPTIONS: it has a word that belongs to no option",
+            ),
+            ("KONSUL_ARCHIVE_KEEP=--keep-days many", "KONSUL_ARCHIVE_KEEP: invalid value 'many'"),
+            ("KONSUL_NOTIFY_TO=ops@example.net", "KONSUL_NOTIFY_TO must begin with"),
+        ] {
+            let found = found(file);
+            assert!(matches!(found.as_slice(), [one] if one.starts_with(expected)), "{file}: {found:?}");
+        }
+        let right = "KONSUL_BACKUP_TO=s3://b/x\nKONSUL_BACKUP_OPTIONS=--timeout 5m --recipient 'ssh-ed25519 AAAA'\n\
+                     KONSUL_ARCHIVE_KEEP=\nKONSUL_VERIFY_OPTIONS=--identity /key\nKONSUL_BACKUP_KEEP=--keep-last 3\n";
+        assert_eq!(found(right), [""; 0]);
+    }
+
+    #[test]
+    fn the_commands_are_those_of_the_units() {
+        let units = [
+            include_str!("../../../../systemd/konsul-backup.service"),
+            include_str!("../../../../systemd/konsul-archive.service"),
+            include_str!("../../../../systemd/konsul-verify.service"),
+        ];
+        let units = units.concat().replace("${KONSUL_BACKUP_TO}", "/");
+        for (name, command) in COMMANDS {
+            let is_it =
+                |line: &str| line.contains(&format!("snapshot {command} ")) && line.contains(&format!(" ${name}"));
+            assert!(units.lines().any(is_it), "{name}");
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! The options that every command accepts.
+
+use crate::{
+    duration,
+    server::{self, Server, Source},
+};
+use std::time::Duration;
+
+/// Options of every command.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Global {
+    /// Server to use; repeat the option, or separate servers by commas, to use the first that can be reached [default:
+    /// unix:///run/konsul/admin.sock if this user may open it, else http://127.0.0.1:8500]
+    #[arg(long, global = true, value_name = "URL", value_delimiter = ',', help_heading = "Global options")]
+    server: Vec<Server>,
+    /// How long to wait for an answer
+    #[arg(
+        long,
+        global = true,
+        value_name = "DURATION",
+        default_value = "30s",
+        value_parser = duration::parse,
+        help_heading = "Global options"
+    )]
+    pub(crate) timeout: Duration,
+    /// Print JSON, errors included
+    #[arg(long, global = true, help_heading = "Global options")]
+    pub(crate) json: bool,
+    /// Print all columns of a table, even if the terminal is too narrow
+    #[arg(long, global = true, help_heading = "Global options")]
+    pub(crate) wide: bool,
+}
+
+impl Global {
+    /// Returns the servers to use, at least one, and where they are configured.
+    pub(crate) fn servers(&self) -> anyhow::Result<(Vec<Server>, Source)> {
+        if !self.server.is_empty() {
+            return Ok((self.server.clone(), Source::Flag));
+        }
+        server::usual()
+    }
+}

@@ -1,0 +1,200 @@
+//! The jobs for backups with the settings of `backup.conf`, run by hand and as their units run them.
+
+use crate::support::archives::put;
+use crate::support::wait::so;
+use crate::support::{Cluster, Node, ctl, konsulctl, wait_until};
+use konsul_api::problems::Problems;
+use serde_json::Value;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+
+/// The host of a node, with its settings and its backup destination.
+pub(crate) struct Host<'n> {
+    node: &'n Node,
+    dir: PathBuf,
+}
+
+/// A command that runs until this value is dropped.
+pub(crate) struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.kill().unwrap();
+        self.0.wait().unwrap();
+    }
+}
+
+impl<'n> Host<'n> {
+    pub(crate) fn new(cluster: &Cluster, node: &'n Node, settings: &str) -> Host<'n> {
+        let host = Host { node, dir: cluster.dir.join(format!("{}.host", node.name)) };
+        fs::create_dir_all(host.destination()).unwrap();
+        host.configure(settings);
+        host
+    }
+
+    pub(crate) fn configure(&self, settings: &str) {
+        let text = format!("KONSUL_BACKUP_TO = '{}'\n{settings}\n", self.destination().display());
+        fs::write(self.dir.join("backup.conf"), text).unwrap();
+    }
+
+    fn destination(&self) -> PathBuf {
+        self.dir.join("backups")
+    }
+
+    /// Replaces the destination by a file, in which not even root can create anything.
+    pub(crate) fn break_destination(&self) {
+        fs::rename(self.destination(), self.dir.join("away")).unwrap();
+        // A job that runs may have created the directory again.
+        wait_until("a file replaces the destination", || {
+            drop(fs::remove_dir_all(self.destination()));
+            fs::write(self.destination(), "").map_err(|error| error.to_string())
+        });
+    }
+
+    pub(crate) fn mend_destination(&self) {
+        fs::remove_file(self.destination()).unwrap();
+    }
+
+    /// `TO` in the line stands for the destination.
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(ctl::konsulctl());
+        let word = |word: &str| if word == "TO" { self.destination() } else { word.into() };
+        command.env("KONSUL_HTTP_ADDR", konsulctl::admin(self.node)).args(line.split(' ').map(word));
+        command.env("CREDENTIALS_DIRECTORY", &self.dir).env("RUNTIME_DIRECTORY", &self.dir);
+        command.current_dir(&self.dir).stdin(Stdio::null());
+        command
+    }
+
+    pub(crate) fn start(&self, line: &str) -> Running {
+        Running(self.command(line).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+    }
+
+    pub(crate) fn run(&self, line: &str) -> Output {
+        self.command(line).output().unwrap()
+    }
+
+    #[track_caller]
+    fn done(&self, line: &str) -> String {
+        let output = self.run(line);
+        assert!(output.status.success(), "{line}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    fn status(&self) -> Value {
+        serde_json::from_str(&self.done("--json snapshot status")).unwrap()
+    }
+
+    pub(crate) fn files(&self) -> Vec<String> {
+        fn below(dir: &Path) -> Vec<String> {
+            let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+            paths.flat_map(|path| if path.is_dir() { below(&path) } else { vec![path.display().to_string()] }).collect()
+        }
+        below(&self.destination())
+    }
+}
+
+pub(crate) const FOLLOW: &str = "snapshot follow --scheduled --every 1s --to TO";
+const SAVE: &str = "snapshot save --scheduled --report --to TO";
+const VERIFY: &str = "snapshot verify --scheduled --report --newest TO";
+
+/// Waits until the node lists exactly these problems with backups.
+#[track_caller]
+pub(crate) fn wait_problems(node: &Node, expected: &[&str]) -> Problems {
+    wait_until(&format!("the problems are {expected:?}"), || {
+        let found: Problems = node.get("/v1/cluster/problems").unwrap().json();
+        let ids = found.problems.iter().map(|problem| problem.id.as_str()).filter(|id| id.starts_with("backup"));
+        let ids: Vec<&str> = ids.collect();
+        so(ids == expected, format!("{ids:?}")).map(|()| found.clone())
+    })
+}
+
+#[test]
+fn secured_backups_are_encrypted_tested_without_the_key_and_restored_on_an_empty_host() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let key = cluster.dir.join("key.txt");
+    let made = String::from_utf8(Command::new("age-keygen").arg("-o").arg(&key).output().unwrap().stderr).unwrap();
+    let recipient = made.trim().rsplit(' ').next().unwrap();
+    let host = Host::new(&cluster, node, &format!("KONSUL_BACKUP_OPTIONS=--recipient {recipient}"));
+    put(node, "db/password", "first");
+    assert!(host.done("snapshot backup").contains("verified by a test restore, and encrypted"));
+    assert!(host.done("snapshot list").contains(".kbs.age"));
+
+    host.done(SAVE);
+    let before = host.status()["verified"]["index"].as_u64().unwrap();
+    host.done(VERIFY);
+    assert!(host.status()["verified"]["index"].as_u64().unwrap() > before, "the weekly test needs no key");
+    put(node, "db/password", "second");
+    host.done("snapshot follow --once --to TO");
+    let files = host.files();
+    assert!(files.len() > 3 && files.iter().all(|file| file.ends_with(".age")), "{files:?}");
+
+    node.kill9();
+    node.wipe();
+    host.done(&format!(
+        "snapshot restore TO --empty-host --identity {} --config {}",
+        key.display(),
+        node.config.display()
+    ));
+    node.start();
+    cluster.wait_healthy();
+    assert_eq!(konsulctl::done(node, "kv get db/password"), "second");
+}
+
+#[test]
+fn a_failed_job_and_an_ignored_line_are_problems_until_they_are_corrected() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let [saved, settings, verified] =
+        ["saved", "settings", "verified"].map(|job| format!("backup-{job}/{}", node.name));
+    let host = Host::new(&cluster, node, "export KONSUL_BACKUP_OPTIONS=--recipient age1x");
+    host.break_destination();
+    assert_eq!(host.run(SAVE).status.code(), Some(1));
+    // The end of the unit adds nothing to a failure that the command has reported, and a single file is no substitute.
+    host.done("snapshot report saved --service-result exit-code");
+    host.done("snapshot save --report single.kbs");
+    let found = wait_problems(node, &[&saved, &settings]);
+    assert_eq!(found.headline, format!("The backup on {} has failed, and 1 more problem", node.name));
+    assert!(found.problems[0].explanation.cause.contains("backups"), "{found:?}");
+    assert!(found.problems[1].explanation.cause.starts_with("line 2 has no effect"), "{found:?}");
+
+    host.mend_destination();
+    host.configure("");
+    host.done(SAVE);
+    host.done("snapshot report verified --service-result success");
+    wait_problems(node, &[]);
+    host.done("snapshot report verified --service-result timeout");
+    wait_problems(node, &[&verified]);
+    host.done(VERIFY);
+    wait_problems(node, &[]);
+    host.done("snapshot report log --service-result exit-code");
+    assert!(host.done("snapshot status").contains(&format!("log on {}, since ", node.name)));
+    host.done("snapshot report log --resolved");
+    wait_problems(node, &[]);
+}
+
+#[test]
+fn a_host_that_does_not_lead_keeps_backups_of_its_own_and_answers_for_them() {
+    let cluster = Cluster::start(3);
+    let leader = Host::new(&cluster, &cluster.nodes[cluster.leader()], "");
+    let second = Host::new(&cluster, &cluster.nodes[cluster.followers()[0]], "");
+    assert!(second.done(SAVE).starts_with("Nothing to do"));
+    second.configure("KONSUL_BACKUP_OWN_COPY=yes");
+    second.break_destination();
+    assert!(!second.run(SAVE).status.success());
+    leader.done(SAVE);
+    wait_problems(leader.node, &[&format!("backup-saved/{}", second.node.name)]);
+
+    second.mend_destination();
+    second.done(SAVE);
+    wait_problems(leader.node, &[]);
+    put(leader.node, "after", "the archive");
+    wait_until("the second host has the write in its log", || {
+        second.done("snapshot follow --scheduled --once --to TO");
+        so(second.files().iter().any(|file| file.ends_with(".kls")), "it has no segment")
+    });
+    for host in [&leader, &second] {
+        assert!(host.done(VERIFY).contains("Test restore succeeded"), "{}", host.node.name);
+    }
+}
