@@ -280,7 +280,8 @@ fn a_test_message_shows_the_answer_of_the_receiver_without_its_address() {
         (status.code(), String::from_utf8([stdout, stderr].concat()).unwrap())
     };
     let (code, text) = test();
-    assert_eq!((code, text.as_str()), (Some(0), "the receiver answers 200 OK: /hook/…\n"));
+    let note = "Note: this command sends the message itself, so konsul-notify.service is not tested";
+    assert_eq!((code, text), (Some(0), format!("the receiver answers 200 OK: /hook/…\n{note}\n")));
     let announced = webhook.announced();
     assert!(announced.len() == 1 && announced[0].starts_with("dc1: a test message of Konsul on "), "{announced:?}");
     webhook.is_up.store(false, Ordering::Relaxed);
