@@ -10,7 +10,7 @@ pub(super) struct Line {
     pub(super) name: Vec<u8>,
     /// `None`: the line has no `=`.
     pub(super) value: Option<Vec<u8>>,
-    /// What systemd reads differently than the author probably expects.
+    /// A warning if systemd reads the line differently than its author probably expects.
     pub(super) trap: Option<&'static str>,
 }
 

@@ -139,7 +139,7 @@ pub struct RejoinAnswer {
 pub struct DiscardedWrites {
     /// Their number.
     pub count: u64,
-    /// The file that lists them; `null`: there are none.
+    /// The file that lists them; `null` if the count is 0.
     pub file: Option<String>,
     /// The reason why there may be more; `null`: the list is complete.
     pub incomplete: Option<String>,

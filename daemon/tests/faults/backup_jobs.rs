@@ -151,7 +151,7 @@ fn a_failed_job_and_an_ignored_line_are_problems_until_they_are_corrected() {
     let host = Host::new(&cluster, node, "export KONSUL_BACKUP_OPTIONS=--recipient age1x");
     host.break_destination();
     assert_eq!(host.run(SAVE).status.code(), Some(1));
-    // The end of the unit adds nothing to a failure that the command has reported, and a single file is no substitute.
+    // The end of the unit adds nothing to a failure that the command has reported, and a backup into a single file does not end it.
     host.done("snapshot report saved --service-result exit-code");
     host.done("snapshot save --report single.kbs");
     let found = wait_problems(node, &[&saved, &settings]);

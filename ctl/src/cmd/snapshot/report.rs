@@ -111,7 +111,7 @@ pub(super) fn mistakes() -> Option<Vec<String>> {
     (conf.access == Access::Read).then(|| settings::mistakes(&conf))
 }
 
-/// Reports the causes of a failure, or its end if there is none.
+/// Reports a failure with these causes. An empty list ends the failure.
 pub(super) async fn tell_causes(kind: BackupKind, causes: &[String], context: &Context) -> anyhow::Result<()> {
     if causes.is_empty() { resolve(kind, context).await } else { fail(kind, &causes.join("; "), context).await }
 }

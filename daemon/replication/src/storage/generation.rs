@@ -273,7 +273,7 @@ impl Generations {
                 return Err(GenerationError::Changed { path });
             }
         }
-        // The records are checked after a clean stop as well, because the seal includes any damage from before that stop.
+        // The records are checked after a clean stop as well, because the file may have been damaged when it was sealed.
         // A damaged page can end the process in many ways, and the next start must not read it again.
         let path = self.dir.join(TRUST);
         durable::remove(&path).map_err(|source| failed("remove", &path)(io::Error::other(source)))?;

@@ -148,7 +148,7 @@ impl Pulse {
         lock(&self.writes).slowest(Instant::now())
     }
 
-    /// Returns the same for the last two seconds, so that a disk that has recovered counts as fast.
+    /// Returns the duration of the slowest write in the last two seconds, so that a disk that has recovered counts as fast.
     pub fn slowest_now(&self) -> Duration {
         lock(&self.writes).slowest_now(Instant::now())
     }

@@ -69,7 +69,7 @@ fn is_after(id: LogId, fork: Fork) -> bool {
     id.index > fork.index || id.committed_leader_id().term > fork.term
 }
 
-/// Writes the file, and returns the number of its lines. Without a line, there is no file.
+/// Writes the file, and returns the number of its lines. An empty file is removed.
 fn list(config: &Config, indexes: Range<u64>, fork: Fork, path: &Path) -> io::Result<u64> {
     let runtime = network_runtime().map_err(|(_, why)| io::Error::other(why))?;
     let storage = open_storage(config).map_err(io::Error::other)?;

@@ -61,7 +61,7 @@ impl MemberDisk {
     }
 }
 
-/// What is wrong with the disk of a member.
+/// The fault that a member reports of its disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DiskReport {
     /// As the leader, the member would refuse new data.

@@ -26,7 +26,7 @@ pub struct Examined {
 pub struct DiskSpeed {
     /// The duration of the slowest recent write, including the one in progress.
     pub slowest: Duration,
-    /// The same for the last two seconds.
+    /// The duration of the slowest write in the last two seconds.
     pub slowest_now: Duration,
     /// The description of the write that waits, if the disk is stalled.
     pub stall: Option<String>,

@@ -27,7 +27,7 @@ pub(crate) struct Limit {
 
 /// The bounds for reads on the threads that serve requests. JSON takes four times the memory of the rows it is made from.
 const AT_ONCE: Limit = Limit { rows: 1_000, bytes: 4 * PIECE_BYTES, matching: Duration::from_millis(5) };
-/// The same for a client that waits. One change can wake thousands of different queries, whose reads then run one after the other.
+/// The bounds for a client that waits. They are lower, because one change can wake thousands of different queries at once.
 const AFTER_A_CHANGE: Limit = Limit { rows: 32, ..AT_ONCE };
 const EVERYTHING: Limit = Limit { rows: usize::MAX, bytes: usize::MAX, matching: MATCHING_MAX };
 
