@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use std::fs::OpenOptions;
 use std::io::{self, BufWriter, Write as _};
 use std::ops::Range;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 /// Bytes of the log that are read at once.
@@ -85,7 +86,7 @@ fn list(config: &Config, indexes: Range<u64>, fork: Fork, path: &Path) -> io::Re
 }
 
 fn write_lines(log: &LogStore, mut indexes: Range<u64>, fork: Fork, path: &Path) -> io::Result<u64> {
-    let mut file = BufWriter::new(OpenOptions::new().write(true).create(true).truncate(true).open(path)?);
+    let mut file = BufWriter::new(OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?);
     let mut count = 0;
     while !indexes.is_empty() {
         let entries = log.entries(indexes.start, indexes.end, READ_BYTES_MAX)?.unwrap_or_default();
