@@ -80,7 +80,8 @@ fn config() -> Result<ClientConfig, String> {
         variable(&["KONSUL_CLIENT_KEY", "CONSUL_CLIENT_KEY"]),
     ) {
         (Some((of_cert, cert)), Some((of_key, key))) => {
-            let key = PrivateKeyDer::from_pem_file(&key).map_err(|error| format!("{of_key}={key}: {error}"))?;
+            let pem = read_pem(of_key, Path::new(&key))?;
+            let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|error| format!("{of_key}={key}: {error}"))?;
             builder
                 .with_client_auth_cert(certificates(of_cert, Path::new(&cert))?, key)
                 .map_err(|error| error.to_string())?
@@ -113,10 +114,16 @@ fn roots() -> Result<RootCertStore, String> {
     Ok(roots)
 }
 
+fn read_pem(variable: &str, path: &Path) -> Result<Vec<u8>, String> {
+    let wrong = |why: &dyn std::fmt::Display| format!("{variable}={}: {why}", path.display());
+    konsul_api::text::pem(&std::fs::read(path).map_err(|error| wrong(&error))?).map_err(|error| wrong(&error))
+}
+
 fn certificates(variable: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let wrong = |why: &dyn std::fmt::Display| format!("{variable}={}: {why}", path.display());
-    let found = CertificateDer::pem_file_iter(path).map_err(|error| wrong(&error))?;
-    let found: Vec<_> = found.collect::<Result<_, _>>().map_err(|error| wrong(&error))?;
+    let pem = read_pem(variable, path)?;
+    let found: Vec<_> =
+        CertificateDer::pem_slice_iter(&pem).collect::<Result<_, _>>().map_err(|error| wrong(&error))?;
     if found.is_empty() { Err(wrong(&"the file contains no PEM certificate")) } else { Ok(found) }
 }
 

@@ -140,6 +140,13 @@ pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
     })
 }
 
+/// Decodes a PEM file, whose comments may have any encoding. A block begins on a line of its own afterwards, also if `cat` has joined
+/// files that have a byte order mark or lack the last line break. Parsers would skip such a block without an error.
+pub fn pem(bytes: &[u8]) -> Result<Vec<u8>, NotText> {
+    let text = String::from_utf8_lossy(&to_utf8(bytes)?).replace('\u{feff}', "");
+    Ok(text.replace("----------BEGIN ", "-----\n-----BEGIN ").into_bytes())
+}
+
 /// Whether a character is invisible, but changes the order or the position of the characters around it.
 fn is_hidden(c: char) -> bool {
     matches!(c, '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}')
@@ -223,6 +230,15 @@ mod tests {
         assert_eq!(decode(b"\xff\xfe\x3d\xd8"), Err(NotText::Utf16), "half of a pair at the end");
         assert_eq!(decode(b"\xff\xfe\x3d\xd8a\0"), Err(NotText::Utf16), "half of a pair before something else");
         assert_eq!(to_utf8(b"\xef\xbb\xbfcaf\xe9"), Ok(b"caf\xe9".to_vec()), "comments may be in any encoding");
+    }
+
+    #[test]
+    fn blocks_of_joined_pem_files_begin_on_their_own_lines() {
+        let block = "-----BEGIN X-----\nAAAA\n-----END X-----";
+        for joint in ["", "\n", "\u{feff}", "\n\u{feff}"] {
+            let joined = pem(format!("{block}{joint}{block}").as_bytes());
+            assert_eq!(joined, Ok(format!("{block}\n{block}").into_bytes()), "{joint:?}");
+        }
     }
 
     #[test]

@@ -10,9 +10,9 @@ pub fn read(path: &Path) -> io::Result<String> {
     text::decode(&std::fs::read(path)?).map_err(invalid)
 }
 
-/// Reads a file that may contain other bytes than UTF-8 text, such as comments in a PEM file.
-pub fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
-    text::to_utf8(&std::fs::read(path)?).map_err(invalid)
+/// Reads a file with certificates or a key.
+pub fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
+    text::pem(&std::fs::read(path)?).map_err(invalid)
 }
 
 fn invalid(error: text::NotText) -> io::Error {
@@ -32,7 +32,7 @@ mod tests {
         std::fs::write(&path, b"[node]\nname = \"caf\xe9\"\n").unwrap();
         let error = read(&path).unwrap_err();
         assert!(error.to_string().contains("line 2"), "{error}");
-        assert_eq!(read_bytes(&path).unwrap(), std::fs::read(&path).unwrap());
+        assert!(read_pem(&path).unwrap().starts_with(b"[node]"), "a comment may have any encoding");
         assert_eq!(read(&dir.path().join("none")).unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 }

@@ -5,6 +5,7 @@
 //! `validate` checks rules that involve several keys, and builds the [`Config`].
 
 mod args;
+mod check;
 mod env;
 mod file;
 mod hint;
@@ -24,7 +25,7 @@ pub use listen::is_ipv6_only;
 pub use reload::{Again, Loaded};
 pub use settings::Problem;
 
-use crate::checks::{AgentConfig, Definitions};
+use crate::checks::AgentConfig;
 use crate::clock::rate::RateConfig;
 use crate::cluster::discovery::{AwsEnvironment, DiscoveryConfig};
 use crate::dns::DnsConfig;
@@ -252,17 +253,12 @@ impl Args {
             return Ok(Printed { text: keys::default_file(), warnings: Vec::new() });
         }
         let loaded = Loaded::load(self)?;
+        let mut warnings = loaded.warnings().to_vec();
         if self.check_config {
-            let Config { agent, storage, .. } = loaded.config();
-            let mistakes = Definitions::read_as_node(&agent.services_dir, &storage.data_dir).mistakes;
-            if !mistakes.is_empty() {
-                return Err(ConfigError::Invalid {
-                    problems: mistakes.into_iter().map(Problem::in_definitions).collect(),
-                });
-            }
+            warnings.extend(check::files(loaded.config()).map_err(|problems| ConfigError::Invalid { problems })?);
         }
         let text = if self.print_config { loaded.shown() } else { "configuration is valid\n".to_owned() };
-        Ok(Printed { text, warnings: loaded.warnings().to_vec() })
+        Ok(Printed { text, warnings })
     }
 }
 

@@ -71,6 +71,11 @@ impl Problem {
         Problem::at(&Origin::File { path, line }, why)
     }
 
+    /// Returns a problem with the files that a section names.
+    pub(super) fn in_section(section: &str, text: String) -> Problem {
+        Problem { place: format!("[{section}]"), line: 0, text }
+    }
+
     /// Returns a problem that arises only because some of the new settings are pending until a restart.
     pub(super) fn on_reload(self, pending: &[&'static str]) -> Problem {
         let text = format!("{} (as long as {} does not change, until a restart)", self.text, pending.join(" and "));

@@ -63,7 +63,7 @@ impl Collector for TraceCollector {
 
 fn authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, TraceCollectorError> {
     let unread = |source| TraceCollectorError::Authority { path: path.to_owned(), source };
-    let pem = text_file::read_bytes(path).map_err(|error| unread(pem::Error::Io(error)))?;
+    let pem = text_file::read_pem(path).map_err(|error| unread(pem::Error::Io(error)))?;
     let found: Vec<_> = CertificateDer::pem_slice_iter(&pem).collect::<Result<_, _>>().map_err(unread)?;
     let (usable, _) = RootCertStore::empty().add_parsable_certificates(found.iter().cloned());
     if usable == 0 { Err(TraceCollectorError::NoAuthority { path: path.to_owned() }) } else { Ok(found) }

@@ -26,6 +26,11 @@ fn each_unusable_file_is_named_with_its_own_error() {
     let error = refused(TlsConfig { cert_file: authority.path("cut.pem"), ..good.clone() });
     assert!(matches!(error, TlsError::NotPem { .. }), "{error}");
 
+    let encrypted = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
+    std::fs::write(authority.path("encrypted.key"), encrypted).unwrap();
+    let error = refused(TlsConfig { key_file: authority.path("encrypted.key"), ..good.clone() });
+    assert!(matches!(error, TlsError::Encrypted { .. }) && error.to_string().contains("encrypted.key"), "{error}");
+
     let error = refused(TlsConfig { key_file: authority.config("beta").key_file, ..good.clone() });
     assert!(matches!(error, TlsError::KeyMismatch { .. }) && error.to_string().contains("beta.key"), "{error}");
 
@@ -56,6 +61,56 @@ fn files_are_read_as_editors_of_windows_save_them() {
         };
         let (cert_file, key_file, ca_file) = (saved(&good.cert_file), saved(&good.key_file), saved(&good.ca_file));
         Tls::open(TlsConfig { cert_file, key_file, ca_file, ..good.clone() }).unwrap();
+    }
+}
+
+#[test]
+fn no_certificate_of_joined_files_is_lost() {
+    let (authority, other) = (Authority::new(), Authority::new());
+    let good = authority.config("alpha");
+    let [first, second] = [other.config("alpha").ca_file, good.ca_file.clone()].map(std::fs::read_to_string);
+    let (first, second) = (first.unwrap(), second.unwrap());
+    for joint in ["", "\n\u{feff}"] {
+        let ca_file = authority.path("joined.pem");
+        std::fs::write(&ca_file, format!("{}{joint}{second}", first.trim_end())).unwrap();
+        let tls = Tls::open(TlsConfig { ca_file, ..good.clone() }).unwrap();
+        assert_eq!(tls.material().unwrap().roots.len(), 2, "{joint:?}");
+    }
+}
+
+#[test]
+fn check_config_reads_the_certificate_files() {
+    let authority = Authority::new();
+    let (good, other) = (authority.config("alpha"), authority.config("beta"));
+    let credential = std::path::PathBuf::from("/run/credentials/absent.service/key");
+    let indented = authority.path("indented.pem");
+    let [own, ca] = [&good.cert_file, &good.ca_file].map(|path| std::fs::read_to_string(path).unwrap());
+    std::fs::write(&indented, format!("{own}  {}", ca.replace('\n', "\n  "))).unwrap();
+    let stranger = Authority::new();
+    let foreign = stranger.config("alpha");
+    let table = [
+        (&good.cert_file, &good.key_file, 0, ""),
+        (&indented, &good.key_file, 0, "is skipped"),
+        (&authority.path("absent.pem"), &good.key_file, 2, "absent.pem"),
+        (&good.cert_file, &other.key_file, 2, "does not belong to certificate"),
+        (&good.cert_file, &credential, 0, "were not checked"),
+    ];
+    let peers = "peers = [{ id = 1, name = 'alpha', rpc = '127.0.0.1:8300' }]";
+    let nodes = format!("[cluster]\n{peers}\n[tls]\nca_file = {:?}", good.ca_file);
+    let of_nodes = [
+        (&other.cert_file, &other.key_file, 2, "belongs to node beta"),
+        (&foreign.cert_file, &foreign.key_file, 2, "is not signed"),
+    ];
+    let https = table.map(|row| ("[https]\nlisten = ['127.0.0.1:8501']", row));
+    let tls = table.into_iter().chain(of_nodes).map(|row| (nodes.as_str(), row));
+    for (section, (cert, key, code, words)) in tls.chain(https) {
+        let file = authority.path("konsul.toml");
+        let text = format!("[node]\nname = 'alpha'\n{section}\ncert_file = {cert:?}\nkey_file = {key:?}\n");
+        std::fs::write(&file, text).unwrap();
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_konsuld"));
+        let output = command.env_clear().arg("--config").arg(file).arg("--check-config").output().unwrap();
+        let is_named = String::from_utf8_lossy(&output.stderr).contains(words);
+        assert!(output.status.code() == Some(code) && is_named, "{section}: {output:?}");
     }
 }
 

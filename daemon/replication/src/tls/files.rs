@@ -10,6 +10,9 @@ use rustls::server::VerifierBuilderError;
 use std::io;
 use std::path::{Path, PathBuf};
 
+/// The marks of an encrypted key, in PKCS #8 and in the older format of OpenSSL.
+const ENCRYPTED: [&str; 2] = ["-----BEGIN ENCRYPTED PRIVATE KEY-----", "Proc-Type: 4,ENCRYPTED"];
+
 /// Files and rules of the encryption between nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsConfig {
@@ -41,6 +44,8 @@ pub enum TlsError {
     NotPem { what: &'static str, path: PathBuf, source: pem::Error },
     #[error("{what} {path} does not contain a PEM block `{block}`")]
     Empty { what: &'static str, path: PathBuf, block: &'static str },
+    #[error("key {path} is encrypted; write it without a passphrase: openssl pkey -in {path} -out FILE")]
+    Encrypted { path: PathBuf },
     #[error("{what} {path} is not an X.509 certificate: {reason}")]
     NotX509 { what: &'static str, path: PathBuf, reason: String },
     #[error("{what} {path} expired on {not_after}; renew it")]
@@ -82,7 +87,7 @@ pub(super) fn read_all(config: &TlsConfig) -> Result<Material, TlsError> {
 }
 
 fn read(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
-    text_file::read_bytes(path).map_err(|source| TlsError::Read { what, path: path.to_owned(), source })
+    text_file::read_pem(path).map_err(|source| TlsError::Read { what, path: path.to_owned(), source })
 }
 
 /// At least one certificate, all parseable and valid now.
@@ -94,8 +99,31 @@ pub(super) fn certificates(what: &'static str, path: &Path) -> Result<Vec<Certif
     if certificates.is_empty() {
         return Err(TlsError::Empty { what, path: path.to_owned(), block: "CERTIFICATE" });
     }
+    if has_unread(&bytes, certificates.len()) {
+        tracing::warn!("{}", unread_in_words(path));
+    }
     certificates.iter().try_for_each(|certificate| check_dates(what, path, certificate))?;
     Ok(certificates)
+}
+
+/// Returns a warning if the file has a certificate that is skipped. That is no error, because the others may suffice.
+pub fn unread_certificate(path: &Path) -> Option<String> {
+    let bytes = text_file::read_pem(path).ok()?;
+    has_unread(&bytes, CertificateDer::pem_slice_iter(&bytes).count()).then(|| unread_in_words(path))
+}
+
+/// Looks for the marks of more certificates than were parsed: indented, incomplete, in UTF-16, or in DER.
+fn has_unread(bytes: &[u8], parsed: usize) -> bool {
+    let text = String::from_utf8_lossy(bytes).replace('\0', "");
+    let marks = text.lines().filter(|line| !line.starts_with('#') && line.contains("CERTIFICATE-----")).count();
+    marks > 2 * parsed || text.contains("0\u{fffd}")
+}
+
+fn unread_in_words(path: &Path) -> String {
+    format!(
+        "{} has a certificate that is not a plain PEM block, and is skipped; convert it with `openssl x509`",
+        path.display()
+    )
 }
 
 fn check_dates(what: &'static str, path: &Path, certificate: &CertificateDer<'_>) -> Result<(), TlsError> {
@@ -117,7 +145,12 @@ fn check_dates(what: &'static str, path: &Path, certificate: &CertificateDer<'_>
 
 pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let what = "key";
-    PrivateKeyDer::from_pem_slice(&read(what, path)?).map_err(|source| match source {
+    let bytes = read(what, path)?;
+    let text = String::from_utf8_lossy(&bytes);
+    if ENCRYPTED.iter().any(|mark| text.contains(mark)) {
+        return Err(TlsError::Encrypted { path: path.to_owned() });
+    }
+    PrivateKeyDer::from_pem_slice(&bytes).map_err(|source| match source {
         pem::Error::NoItemsFound => TlsError::Empty { what, path: path.to_owned(), block: "PRIVATE KEY" },
         source => TlsError::NotPem { what, path: path.to_owned(), source },
     })

@@ -19,7 +19,7 @@ mod verify;
 pub use agents::{AGENT_ALPN, AgentTls};
 pub use certificate::{Certified, Facts, MemberId, NODE_URI, NotX509, Validity, fingerprint, is_node_name, peer_of};
 pub use clients::{ClientFiles, ClientTls, ClientTlsConfig};
-pub use files::{TlsConfig, TlsError};
+pub use files::{TlsConfig, TlsError, unread_certificate};
 pub use outgoing::{CheckTls, ServerTrust, connect_to_server};
 pub use secret_file::{ExposedSecret, exposed_secret, warn_if_exposed};
 pub use verify::{JoinTrust, verify_chain};

@@ -1,0 +1,62 @@
+//! Reads the files that the configuration names as a start would, for `--check-config`.
+
+use super::{Config, Problem, TlsMode};
+use crate::checks::Definitions;
+use crate::tls::{ClientTls, Tls, TlsError, unread_certificate};
+use konsul_api::error::chain;
+use std::io::ErrorKind;
+
+/// The directory in which systemd provides credentials, but only to the running service.
+const CREDENTIALS: &str = "/run/credentials";
+
+/// Returns warnings about the files that this process cannot check, or else all mistakes.
+pub(super) fn files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
+    let definitions = Definitions::read_as_node(&config.agent.services_dir, &config.storage.data_dir);
+    let mut mistakes: Vec<Problem> = definitions.mistakes.into_iter().map(Problem::in_definitions).collect();
+    let mut warnings = unread_certificates(config);
+    for (section, error) in [("tls", of_nodes(config)), ("https", of_clients(config))] {
+        match error {
+            None => {}
+            Some(error) if is_hidden(&error) => {
+                warnings.push(Problem::in_section(section, format!("the files were not checked: {}", chain(&error))));
+            }
+            Some(error) => mistakes.push(Problem::in_section(section, chain(&error))),
+        }
+    }
+    if mistakes.is_empty() { Ok(warnings) } else { Err(mistakes) }
+}
+
+fn unread_certificates(config: &Config) -> Vec<Problem> {
+    let https = &config.http.https.tls;
+    let of_nodes = config.tls.files.iter().flat_map(|files| [&files.cert_file, &files.ca_file]);
+    let of_clients = https.files.iter().map(|files| &files.cert_file).chain(&https.client_ca_file);
+    let paths = of_nodes.map(|path| ("tls", path)).chain(of_clients.map(|path| ("https", path)));
+    paths.filter_map(|(section, path)| Some(Problem::in_section(section, unread_certificate(path)?))).collect()
+}
+
+fn of_nodes(config: &Config) -> Option<TlsError> {
+    let is_used = !config.has_own_authority() && config.tls.mode != TlsMode::Off;
+    let files = config.tls.files.clone().filter(|_| is_used)?;
+    // Other nodes make the same checks as a reload.
+    let opened = Tls::open(files.clone()).and_then(|tls| tls.fresh(files.clone()).map(|_| tls.name()));
+    match opened {
+        Ok(name) => name.filter(|name| *name != config.node.name).map(|found| TlsError::OtherNode {
+            path: files.cert_file,
+            found,
+            expected: config.node.name.clone(),
+        }),
+        Err(error) => Some(error),
+    }
+}
+
+fn of_clients(config: &Config) -> Option<TlsError> {
+    let https = &config.http.https;
+    let is_served = !https.listen.is_empty() || !https.issuer_listen.is_empty();
+    is_served.then(|| ClientTls::open(https.tls.clone(), None).err()).flatten()
+}
+
+/// Returns whether the service may be able to read a file that this process cannot read.
+fn is_hidden(error: &TlsError) -> bool {
+    matches!(error, TlsError::Read { path, source, .. }
+        if source.kind() == ErrorKind::PermissionDenied || path.starts_with(CREDENTIALS))
+}
