@@ -127,7 +127,7 @@ impl<D: Disk> Opened<D> {
         let mut content = Vec::new();
         for segment in in_use.into_values() {
             progress(segment.length);
-            content = read_whole(&segment)?;
+            read_into(&segment, &mut content)?;
             let read = replay.segment(Arc::new(segment), &content);
             read.map_err(|error| error.before(replay.index.state.next))?;
         }
@@ -330,8 +330,14 @@ fn newest<F: DiskFile>(files: &BTreeMap<u64, Segment<F>>) -> Result<u64, OpenErr
 
 fn read_whole<F: DiskFile>(segment: &Segment<F>) -> Result<Vec<u8>, OpenError> {
     let mut content = vec![0; narrow(segment.length)];
-    segment.file.read_at(0, &mut content).map_err(failed("read a segment"))?;
+    read_into(segment, &mut content)?;
     Ok(content)
+}
+
+/// Reads a segment into a buffer that may have been used before. The page faults of a new one cost more than the read.
+fn read_into<F: DiskFile>(segment: &Segment<F>, content: &mut Vec<u8>) -> Result<(), OpenError> {
+    content.resize(narrow(segment.length), 0);
+    segment.file.read_at(0, content).map_err(failed("read a segment"))
 }
 
 fn header_of(segment: u64, content: &[u8]) -> Result<Header, OpenError> {
