@@ -196,7 +196,7 @@ upgrade() { script rolling-upgrade --backup-age 0 --soak 2 --gate 20 "$@"; }
   touch "$BATS_TEST_TMPDIR/all"
   upgrade --upgrade "$may && $step" --rollback "$back" --state "$BATS_TEST_TMPDIR/state"
   says 0 "already runs the new program"
-  says 0 "all nodes run the new program"
+  says 0 "all servers run the new program"
   [ ! -e "$BATS_TEST_TMPDIR/state" ]
   wait "$load"
   cat "$BATS_TEST_TMPDIR/load"

@@ -25,6 +25,7 @@ pub(crate) mod precondition;
 pub(crate) mod recover;
 pub(crate) mod restart;
 pub(crate) mod sessions;
+pub(crate) mod silent_agents;
 pub(crate) mod snapshot;
 pub(crate) mod tls;
 pub(crate) mod token;

@@ -92,6 +92,9 @@ fn mistakes_in_a_restore_are_refused_or_end_right() {
     let [out, err] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     assert!(out.contains("until they reach a server: n4") && err.contains("not confirmed by n3"), "{out}{err}");
     assert_eq!((output.status.code(), color(n1).as_str()), (Some(PARTIAL), "red"));
+    n3.start();
+    cluster.wait_healthy();
+    ends(n1, "acl refusals", PARTIAL, "these agents are silent: n4");
 }
 
 /// `archives`: the file and its value, for the first two nodes.

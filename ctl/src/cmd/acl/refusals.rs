@@ -2,6 +2,7 @@
 
 use crate::{
     client::ApiRequest,
+    cmd::silent_agents,
     context::Context,
     exit::{Exit, Stopped},
     output,
@@ -12,7 +13,7 @@ use std::fmt::Write as _;
 
 /// `konsulctl acl refusals`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Lists the refusals of all servers and agents. Exit code 7 if a server does not answer.\n\n\
+#[command(after_help = "Lists the refusals of all servers and agents. Exit code 7 if one of them is silent.\n\n\
                         Examples:\n  sudo konsulctl acl refusals\n  sudo konsulctl acl refusals --as-policy")]
 pub(crate) struct Refusals {
     /// Print a policy for each client that allows the refused requests. Review it before you use it
@@ -31,7 +32,8 @@ pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Ex
         );
         context.output.note(&text);
     }
-    let is_whole = unreached.as_deref() == Some("");
+    let silent = silent_agents::names(context).await?;
+    let is_whole = unreached.as_deref() == Some("") && silent.is_empty();
     print(args, &refusals, if is_whole { "nothing was refused" } else { "no refusal is known" }, context)?;
     match unreached.as_deref() {
         Some("") => {}
@@ -43,6 +45,10 @@ pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Ex
         None => {
             context.output.note("this server runs an older version and lists only its own; run this on each server")
         }
+    }
+    if !silent.is_empty() {
+        let text = format!("the list is incomplete: these agents are silent: {}", silent.join(", "));
+        return Err(Stopped::because(Exit::Partial, text));
     }
     Ok(Exit::Done)
 }

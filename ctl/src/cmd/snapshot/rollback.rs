@@ -9,13 +9,12 @@ use super::{
     scheduled_node::Outcome,
 };
 use crate::{
-    cmd::{compare, precondition},
+    cmd::{compare, precondition, silent_agents},
     context::Context,
     duration::now_ms,
     exit::{Exit, Stopped, unmet},
 };
 use anyhow::anyhow;
-use konsul_api::agent::AgentMember;
 
 /// `konsulctl snapshot rollback`.
 #[derive(Debug, clap::Args)]
@@ -144,16 +143,13 @@ impl Rollback {
 
 /// Names the agents that reach no server, because their clients may still get cached responses with replaced values.
 async fn name_silent_agents(context: &Context) -> anyhow::Result<()> {
-    let hosts: Vec<AgentMember> = match context.client.get("/v1/agent/members").await {
-        Ok(hosts) => hosts,
+    let silent = match silent_agents::names(context).await {
+        Ok(silent) => silent,
         Err(error) => {
             context.output.error(&format!("it is unknown whether all agents reach a server: {error}"));
             return Ok(());
         }
     };
-    let is_server = |host: &AgentMember| host.tags.get("role").is_some_and(|role| role == "consul");
-    let silent = hosts.iter().filter(|host| !is_server(host) && host.status != AgentMember::default().status);
-    let silent: Vec<&str> = silent.map(|host| host.name.as_str()).collect();
     if silent.is_empty() {
         return Ok(());
     }

@@ -1,5 +1,6 @@
 //! `konsulctl upgrade`: upgrades the nodes of a cluster, and finalizes the upgrade.
 
+mod agents;
 mod change;
 mod checks;
 mod hosts;
@@ -13,13 +14,16 @@ use crate::{
     context::Context,
     exit::Exit,
     output::{self, yes_no},
+    path::Path,
 };
+use agents::Agents;
 use konsul_api::upgrade::{FinalizeAnswer, UpgradeMember, UpgradeStatus};
+use serde::Serialize;
 
 /// `konsulctl upgrade …`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Upgrade {
-    /// Show the version of every member, and what finalizing the upgrade would enable
+    /// Show the version of every server and agent, and what finalizing the upgrade would enable
     #[command(after_help = "Examples:\n  konsulctl upgrade status\n  konsulctl upgrade status --json")]
     Status,
     /// Raise the cluster version to the newest that all members support; older programs cannot run afterwards
@@ -29,13 +33,13 @@ pub(crate) enum Upgrade {
                       Examples:\n  konsulctl upgrade finalize"
     )]
     Finalize,
-    /// Upgrade one node after the other, and roll back the first one that is not healthy
+    /// Upgrade one server after the other, and roll back the first one that is not healthy
     #[command(
         after_help = "The command begins with a follower, which it watches for the longest time, and ends with the \
                       leader, after a transfer of leadership. It continues with the next node only if the upgraded one \
                       is ready, has caught up and holds the same state as the others. A node that is not healthy gets \
                       its old program back, and no other node is changed. After an interruption, the same command \
-                      continues the upgrade.\n\n\
+                      continues the upgrade. It names the agents and their versions, but does not upgrade them.\n\n\
                       The upgrade is not finalized: until `konsulctl upgrade finalize`, every node can return to the \
                       old program.\n\n\
                       Examples:\n  \
@@ -43,7 +47,7 @@ pub(crate) enum Upgrade {
                       konsul_0.3.0-1_amd64.deb --old-package konsul_0.2.0-1_amd64.deb\n  \
                       konsulctl upgrade run --upgrade 'ssh $HOST sudo dnf -y upgrade /srv/konsul-0.3.0-1.x86_64.rpm' \
                       --rollback 'ssh $HOST sudo dnf -y downgrade /srv/konsul-0.2.0-1.x86_64.rpm'\n\n\
-                      Exit codes: 0 every node runs the new program, 1 failed before a node was changed, 2 wrong \
+                      Exit codes: 0 every server runs the new program, 1 failed before a node was changed, 2 wrong \
                       usage, 3 a precondition is not met: no node was changed, 6 a node was not healthy with the new \
                       program and runs the old one again, 7 that node is not healthy with the old program either: see \
                       runbooks/rolling-upgrade.md, 10 no leader, 130 interrupted"
@@ -53,14 +57,30 @@ pub(crate) enum Upgrade {
 
 pub(crate) async fn run(upgrade: Upgrade, context: &Context) -> anyhow::Result<Exit> {
     match upgrade {
-        Upgrade::Status => context.show(&ApiRequest::get("/v1/cluster/upgrade"), state).await,
+        Upgrade::Status => status(context).await,
         Upgrade::Finalize => context.show(&ApiRequest::post("/v1/cluster/upgrade"), finalized).await,
         Upgrade::Run(args) => run::run(*args, context).await,
     }
 }
 
-fn state(status: &UpgradeStatus) -> String {
-    format!("{}\n\n{}", head(status), members(&status.members))
+/// The result of `upgrade status`.
+#[derive(Serialize)]
+struct Versions {
+    #[serde(flatten)]
+    servers: UpgradeStatus,
+    #[serde(flatten)]
+    agents: Agents,
+}
+
+async fn status(context: &Context) -> anyhow::Result<Exit> {
+    let servers = context.client.get("/v1/cluster/upgrade").await?;
+    let hosts = context.client.get(Path::new("/v1/cluster/nodes").flag("stale", true)).await;
+    let agents = hosts.map_or_else(|error| Agents::Unknown(format!("{error:#}")), Agents::among);
+    let versions = Versions { servers, agents };
+    context.output.result(&versions, || {
+        let parts = [Some(head(&versions.servers)), Some(members(&versions.servers.members)), versions.agents.text()];
+        parts.into_iter().flatten().collect::<Vec<_>>().join("\n\n")
+    })
 }
 
 fn head(status: &UpgradeStatus) -> String {

@@ -1,6 +1,7 @@
 //! `konsulctl upgrade run`: installs a new program on one node after the other, and the old one again where the new one fails.
 
 use super::{
+    agents::Agents,
     change::{Change, Program, Programs},
     checks,
     hosts::{Hosts, Login},
@@ -81,10 +82,11 @@ pub(super) async fn run(run: Run, context: &Context) -> anyhow::Result<Exit> {
     let (yes, dry_run) = (run.yes, run.dry_run);
     let mut upgrade = Upgrade::prepare(run, context).await?;
     upgrade.show_plan(dry_run)?;
+    upgrade.show_agents().await?;
     if dry_run {
         return Ok(Exit::Done);
     }
-    let refusal = "an upgrade restarts every node; use --yes to confirm it";
+    let refusal = "an upgrade restarts every server; use --yes to confirm it";
     if !yes && !prompt::is_confirmed("Upgrade these nodes?", refusal, context.output)? {
         anyhow::bail!("not confirmed; nothing was changed");
     }
@@ -133,7 +135,8 @@ impl<'a> Upgrade<'a> {
             self.take(turn).await?;
         }
         self.progress.remove()?;
-        let text = "all nodes run the new program. To complete the upgrade, run konsulctl upgrade finalize. Older \
+        self.show_agents().await?;
+        let text = "all servers run the new program. To complete the upgrade, run konsulctl upgrade finalize. Older \
                     programs cannot run afterwards";
         self.context.output.step("upgraded", &self.turns, || text.to_owned())?;
         Ok(Exit::Done)
@@ -153,6 +156,15 @@ impl<'a> Upgrade<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Names the agents, because the operator has to upgrade them.
+    async fn show_agents(&self) -> anyhow::Result<()> {
+        let answer = self.nodes.ask_cluster(&["--json", "nodes"]).await?;
+        let agents = answer.json().map_or_else(|| Agents::Unknown(answer.text()), Agents::among);
+        let Some(versions) = agents.text() else { return Ok(()) };
+        let text = || format!("This command does not upgrade agents; install the package on their hosts:\n{versions}");
+        self.context.output.step("agents", &agents, text)
     }
 
     fn say(&self, step: &str, node: &Node, detail: &str) -> anyhow::Result<()> {

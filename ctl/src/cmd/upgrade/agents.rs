@@ -1,0 +1,72 @@
+//! The versions of the agents. An upgrade of the servers does not change them.
+
+use crate::output::counted;
+use konsul_api::{
+    catalog::{NodeKind, NodeOverview},
+    number::to_u64,
+};
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// The most names for one version.
+const NAMES_MAX: usize = 10;
+
+/// The agents of a cluster.
+#[derive(Debug, Serialize)]
+pub(super) enum Agents {
+    /// The names of the agents by the version that each of them reported last.
+    #[serde(rename = "agents")]
+    Known(BTreeMap<String, Vec<String>>),
+    /// The reason why the cluster did not list them.
+    #[serde(rename = "agents_unknown")]
+    Unknown(String),
+}
+
+impl Agents {
+    /// Selects the agents from all hosts of the catalog.
+    pub(super) fn among(hosts: Vec<NodeOverview>) -> Self {
+        let mut by_version: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for host in hosts.into_iter().filter(|host| host.kind == Some(NodeKind::Agent)) {
+            by_version.entry(host.version.unwrap_or_else(|| "unknown".to_owned())).or_default().push(host.name);
+        }
+        Self::Known(by_version)
+    }
+
+    /// Returns one line for each version, or `None` if the cluster has no agents.
+    pub(super) fn text(&self) -> Option<String> {
+        let line = |(version, names): (&String, &Vec<String>)| {
+            let count = counted(to_u64(names.len()), "agent");
+            let shown = names[..names.len().min(NAMES_MAX)].join(", ");
+            let more = if names.len() > NAMES_MAX { ", and others that `konsulctl nodes` lists" } else { "" };
+            konsul_api::text::shown_name(format!("version {version} on {count}: {shown}{more}").as_bytes())
+        };
+        match self {
+            Self::Known(by_version) if by_version.is_empty() => None,
+            Self::Known(by_version) => Some(by_version.iter().map(line).collect::<Vec<_>>().join("\n")),
+            Self::Unknown(why) => Some(format!("the versions of the agents are unknown: {why}")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn host(name: &str, kind: &str, version: Option<&str>) -> NodeOverview {
+        let host = json!({ "name": name, "address": "", "status": "passing", "services": 0, "kind": kind, "version": version });
+        serde_json::from_value(host).expect("a host")
+    }
+
+    #[test]
+    fn agents_are_named_by_version_and_other_hosts_are_not() {
+        let others = vec![host("n1", "server", None), host("db", "external", None)];
+        assert_eq!(Agents::among(others.clone()).text(), None);
+        let mut hosts = [others, vec![host("old", "agent", Some("0.3.0")), host("new", "agent", None)]].concat();
+        let text = Agents::among(hosts.clone()).text();
+        assert_eq!(text.as_deref(), Some("version 0.3.0 on 1 agent: old\nversion unknown on 1 agent: new"));
+        hosts.extend((0..NAMES_MAX).map(|n| host(&format!("a{n}"), "agent", Some("0.3.0"))));
+        let text = Agents::among(hosts).text().expect("agents");
+        assert!(text.starts_with("version 0.3.0 on 11 agents: old, a0,") && text.contains("a8, and others"), "{text}");
+    }
+}
