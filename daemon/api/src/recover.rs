@@ -100,6 +100,8 @@ pub enum MemberReply {
     OlderEpoch,
     /// It reports that the cluster has removed the asking node.
     Removed,
+    /// It runs, but cannot be asked, because its certificate or that of the asking node has expired.
+    Expired,
     /// Its host may be up, but no member answers there, for this reason.
     Silent(String),
     /// Its host cannot be reached, for this reason.

@@ -51,7 +51,7 @@ pub struct Args {
     /// Work on files instead of running a node
     #[command(subcommand)]
     pub offline: Option<Offline>,
-    /// Check the configuration and exit: 0 valid, 2 not
+    /// Check the configuration, the service files and the certificate files, and exit: 0 valid, 2 not
     #[arg(long)]
     pub check_config: bool,
     /// Print the configuration in force with the source of each value, and exit
@@ -109,7 +109,11 @@ pub enum OfflineData {
     Survey,
     /// Ask the cluster to admit the configured node with the token on standard input. If it does, the node sets its data aside at its
     /// next start, and joins: 0 done, 3 not possible now
-    Rejoin,
+    Rejoin {
+        /// Continue although the node is the only voter of its cluster
+        #[arg(long)]
+        allow_lost_writes: bool,
+    },
     /// Make the configured node the only voter of its cluster, after a majority is lost for good. Use `konsulctl recover`,
     /// which checks the conditions
     Recover {

@@ -93,6 +93,7 @@ impl FormerMembers {
 fn separate_since(known: Option<u64>, reply: &MemberReply, older_rounds: u32, now_ms: u64) -> Option<u64> {
     match reply {
         MemberReply::OlderEpoch if older_rounds < OLDER_ROUNDS_MAX => known,
+        MemberReply::Expired => known,
         MemberReply::OlderEpoch | MemberReply::NewerEpoch => known.or(Some(now_ms)),
         MemberReply::Runs(_) | MemberReply::Removed | MemberReply::Silent(_) | MemberReply::Unreachable(_) => None,
     }

@@ -4,6 +4,8 @@ use crate::peer::{CallError, ConnectError, HandshakeError, NotSentReason, Pool, 
 use crate::raft::reach_at;
 use konsul_api::error::innermost;
 use konsul_api::recover::{LogPosition, MemberReply};
+use rustls::{AlertDescription, CertificateError};
+use std::error::Error;
 use std::io;
 use std::time::Duration;
 
@@ -23,6 +25,9 @@ pub(super) async fn ask(pool: &Pool, address: &str) -> MemberReply {
 
 /// Returns what a failed request shows about the member.
 fn reply_in(error: &CallError) -> MemberReply {
+    if is_expired(error) {
+        return MemberReply::Expired;
+    }
     let why = innermost(error);
     let CallError::NotSent { reason: NotSentReason::Connect(cause), .. } = error else {
         return MemberReply::Silent(why);
@@ -48,5 +53,17 @@ fn reply_in(error: &CallError) -> MemberReply {
         | ConnectError::Yourself { .. }
         | ConnectError::NotMember
         | ConnectError::Stopping => MemberReply::Silent(why),
+    }
+}
+
+/// Returns whether either side has refused the connection because of an expired certificate.
+fn is_expired(error: &(dyn Error + 'static)) -> bool {
+    let of_tls = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref).and_then(|inner| inner.downcast_ref());
+    match of_tls {
+        Some(rustls::Error::AlertReceived(alert)) => *alert == AlertDescription::CertificateExpired,
+        Some(rustls::Error::InvalidCertificate(why)) => {
+            matches!(why, CertificateError::Expired | CertificateError::ExpiredContext { .. })
+        }
+        Some(_) | None => error.source().is_some_and(is_expired),
     }
 }

@@ -231,7 +231,8 @@ fn two_take_overs_are_reported_and_the_writes_of_the_side_that_is_given_up_are_l
     let of_n2 = format!("run --dead n1 --dead n3 --cluster {id}");
     Recover::on(n2, &of_n2).kill_before_the_start();
     Recover::on(n1, &format!("run --dead n2 --dead n3 --cluster {id}")).ends(0, "the node leads");
-    Recover::on(n2, &of_n2).ends(0, "the node leads");
+    is_refused(n2, &of_n2, "continues on n1");
+    Recover::on(n2, &format!("{of_n2} --allow-two-clusters")).ends(0, "the node leads");
     wait_audited(n1, "cluster.recover", &["n1", "excluded members: 2"]);
     put(n1, "color", "one");
     put(n2, "color", "two");
@@ -246,10 +247,51 @@ fn two_take_overs_are_reported_and_the_writes_of_the_side_that_is_given_up_are_l
     Recover::on(n3, &rejoin).ends(0, "Discarded: 1 write of this host, listed in");
     assert_eq!(discarded(n3), [r#""set" "late" "bG9zdA==""#]);
     wait_for(n2, "/v1/kv/color?raw", "one");
+    // A repetition does not deny the loss.
+    n3.terminate();
+    let again = format!("rejoin {}", konsulctl::done(n1, "cluster generate-token --role learner"));
+    Recover::on(n3, &again).ends(0, "an earlier run has listed");
     wait_until("the split has ended", || {
         let found: Problems = n2.get("/v1/cluster/problems").map_err(|error| error.to_string())?.json();
         so(found.problems.iter().all(|problem| problem.id != "split"), found.headline)
     });
+}
+
+#[test]
+fn a_take_over_does_not_end_a_majority_that_has_returned_and_the_last_copy_can_take_over() {
+    let cluster = two_sites();
+    let ([n1, ..], [n4, n5]) = (cluster.nodes.as_slice(), cluster.spare.as_slice()) else { panic!("two sites") };
+    let run = format!("run --dead n1 --dead n2 --dead n3 --cluster {}", n1.status().unwrap().cluster_id);
+    let (on_n4, on_n5) = (format!("{run} --dead n5"), format!("{run} --dead n4"));
+    let rejoin = |to: &Node| format!("rejoin {}", konsulctl::done(to, "cluster generate-token --role learner"));
+    n5.terminate();
+    put(n1, "color", "before");
+    wait_for(n4, "/v1/kv/color?raw&stale", "before");
+
+    // The first site returns between an interrupted command and its repetition.
+    cluster.nodes.iter().for_each(Node::kill9);
+    wait_leaderless(n4);
+    Recover::on(n4, &on_n4).kill_before_the_start();
+    cluster.nodes.iter().for_each(Node::start);
+    wait_for(n1, "/v1/kv/color?raw", "before");
+    put(n1, "color", "later");
+    is_refused(n4, &on_n4, "answered with newer writes");
+    let line = rejoin(n1);
+    is_refused(n4, &line, "only voter of its cluster");
+    Recover::on(n4, &format!("{line} --allow-lost-writes")).ends(0, "Discarded: no write of this host");
+    wait_for(n4, "/v1/kv/color?raw&stale", "later");
+
+    // The survivor is lost before the other learner has joined it.
+    n5.start();
+    wait_for(n5, "/v1/kv/color?raw&stale", "later");
+    cluster.nodes.iter().for_each(Node::kill9);
+    wait_leaderless(n4);
+    Recover::on(n4, &format!("{run} --allow-lost-writes")).ends(0, "the node leads");
+    n5.ended();
+    n4.kill9();
+    is_refused(n5, &on_n5, "--allow-two-clusters");
+    Recover::on(n5, &format!("{on_n5} --allow-two-clusters")).ends(0, "the node leads");
+    wait_for(n5, "/v1/kv/color?raw", "later");
 }
 
 /// `sides`: the leader of each side, with its value of the key `color`.

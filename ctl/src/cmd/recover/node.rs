@@ -54,7 +54,7 @@ impl Node {
 
     /// Asks these members in the name of this node, which may be running.
     pub(super) fn survey(&self, members: &[ArchivedMember]) -> anyhow::Result<Survey> {
-        self.with_input("survey", &serde_json::to_vec(members)?)
+        self.with_input(&["survey"], &serde_json::to_vec(members)?)
     }
 
     /// Reads data directories, and saved answers of `recover inspect`.
@@ -74,17 +74,18 @@ impl Node {
     }
 
     /// Asks the cluster of this token for admission. If it is granted, this node sets its data aside at its next start, and joins.
-    pub(super) fn rejoin(&self, token: &str) -> anyhow::Result<RejoinAnswer> {
-        self.with_input("rejoin", token.as_bytes())
+    pub(super) fn rejoin(&self, token: &str, allow_lost_writes: bool) -> anyhow::Result<RejoinAnswer> {
+        let work: &[&str] = if allow_lost_writes { &["rejoin", "--allow-lost-writes"] } else { &["rejoin"] };
+        self.with_input(work, token.as_bytes())
     }
 
     /// Runs `konsuld data WORK` with this standard input.
-    fn with_input<T: DeserializeOwned>(&self, work: &str, input: &[u8]) -> anyhow::Result<T> {
+    fn with_input<T: DeserializeOwned>(&self, work: &[&str], input: &[u8]) -> anyhow::Result<T> {
         let (reader, mut writer) = io::pipe()?;
         // A token or a list of members fits into the buffer of the pipe.
         writer.write_all(input)?;
         drop(writer);
-        answer(self.konsuld.command(self.config.as_deref()).args(["data", work]).stdin(reader))
+        answer(self.konsuld.command(self.config.as_deref()).arg("data").args(work).stdin(reader))
     }
 }
 

@@ -1,5 +1,6 @@
 //! Decides which node continues the cluster: a pure rule.
 
+use super::risks::{last_of, silence_of};
 use crate::{
     exit::{Exit, Stopped, unmet, usage},
     output,
@@ -20,7 +21,7 @@ pub(super) fn plan(mut nodes: Vec<StoppedNode>) -> anyhow::Result<RecoverPlan> {
         if let Some(node) = nodes.iter().find(|node| node.left_behind.is_some()) {
             let text = format!(
                 "the cluster continued without {}: to join it again, run `konsulctl recover rejoin -` there with a token of \
-                 the cluster",
+                 the cluster. If the hosts that continued are lost, run `konsulctl recover run --allow-two-clusters` there",
                 node.name
             );
             return Err(unmet(text));
@@ -78,12 +79,11 @@ pub(super) fn with_replies(mut plan: RecoverPlan, asked: &[AskedMember]) -> Reco
     plan.missing.retain(|name| !runs(name));
     let voters = plan.survivor.members.iter().filter(|member| member.voter).count();
     plan.warnings = warnings(&plan.survivor, &plan.nodes, &plan.missing, majority(voters));
-    plan.warnings.extend(asked.iter().filter_map(|AskedMember { name, reply, .. }| match reply {
-        MemberReply::Runs(last) => {
-            Some(format!("{name} answers, with index {}; it stops and has to rejoin", last.index))
-        }
-        MemberReply::Silent(why) | MemberReply::Unreachable(why) => Some(format!("{name} could not be asked: {why}")),
-        MemberReply::NewerEpoch | MemberReply::OlderEpoch | MemberReply::Removed => None,
+    plan.warnings.extend(asked.iter().filter_map(|member| {
+        let name = &member.name;
+        let runs = last_of(member)
+            .map(|last| format!("{name} answers, with index {}; it stops and has to rejoin", last.index));
+        runs.or_else(|| silence_of(member).map(|why| format!("{name} could not be asked: {why}")))
     }));
     plan
 }

@@ -17,7 +17,7 @@ pub(crate) struct Rejoin {
     /// Read the token from this file
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// Continue although this node works, for example after two take-overs. Writes that only its side has are discarded
+    /// Continue although this node works or is the only voter, for example after two take-overs. Writes that only its side has are discarded
     #[arg(long)]
     allow_lost_writes: bool,
     #[command(flatten)]
@@ -35,7 +35,7 @@ pub(super) async fn run(rejoin: Rejoin, context: &Context) -> anyhow::Result<Exi
         check_needed(context, "--allow-lost-writes").await?;
     }
     let mut halted = service.halt(is_running, context.output)?;
-    let done = match halted.attempt(|| node.rejoin(&token)).await {
+    let done = match halted.attempt(|| node.rejoin(&token, allow_lost_writes)).await {
         Ok(done) => done,
         Err(error) => return Err(halted.abandon(error)),
     };

@@ -21,7 +21,7 @@ pub(super) struct Risks {
     allow_lost_writes: bool,
     /// Continue although another host has taken over, or may be doing so. Both accept writes, and report that when they meet
     #[arg(long)]
-    allow_two_clusters: bool,
+    pub(super) allow_two_clusters: bool,
     /// Continue although this host lacks the sealing key. The cluster cannot admit hosts or renew certificates without it
     #[arg(long)]
     allow_missing_sealing_key: bool,
@@ -38,8 +38,18 @@ pub(super) fn last_of(member: &AskedMember) -> Option<LogPosition> {
     if let MemberReply::Runs(last) = member.reply { Some(last) } else { None }
 }
 
+/// Returns the reason why a member could not be asked.
+pub(super) fn silence_of(member: &AskedMember) -> Option<&str> {
+    match &member.reply {
+        MemberReply::Silent(why) | MemberReply::Unreachable(why) => Some(why),
+        MemberReply::Expired => Some("it runs, but a certificate has expired"),
+        MemberReply::Runs(_) | MemberReply::NewerEpoch | MemberReply::OlderEpoch | MemberReply::Removed => None,
+    }
+}
+
 fn working_majority(here: &StoppedNode, survey: &Survey) -> Option<String> {
-    let answers = |member: &AskedMember| member.voter && last_of(member).is_some();
+    let answers =
+        |member: &AskedMember| member.voter && (last_of(member).is_some() || member.reply == MemberReply::Expired);
     let others = names(survey, answers)?;
     let voters = here.members.iter().filter(|member| member.voter).count();
     let votes = here.members.iter().any(|member| member.id == here.node_id && member.voter);
@@ -53,12 +63,6 @@ fn working_majority(here: &StoppedNode, survey: &Survey) -> Option<String> {
 }
 
 fn newer_writes(here: &StoppedNode, survey: &Survey) -> Option<String> {
-    if let Some(names) = names(survey, |member| member.reply == MemberReply::Removed) {
-        return Some(format!(
-            "according to {names}, the cluster has removed {} and continued without it: run this on a member",
-            here.name
-        ));
-    }
     let (last, name) = survey.members.iter().filter_map(|member| Some((last_of(member)?, &member.name))).max()?;
     (last > here.last).then(|| {
         format!(
@@ -68,7 +72,13 @@ fn newer_writes(here: &StoppedNode, survey: &Survey) -> Option<String> {
     })
 }
 
-fn finished_take_over(survey: &Survey) -> Option<String> {
+fn other_cluster(here: &StoppedNode, survey: &Survey) -> Option<String> {
+    if let Some(names) = names(survey, |member| member.reply == MemberReply::Removed) {
+        return Some(format!(
+            "according to {names}, the cluster has removed {} and continued without it: run this on a member",
+            here.name
+        ));
+    }
     let names = names(survey, |member| member.reply == MemberReply::NewerEpoch)?;
     Some(format!(
         "the cluster was recovered already, and continues on {names}: create a token there, and run `konsulctl recover \
@@ -97,7 +107,7 @@ impl Risks {
     /// Checks the replies. `here`: the node of this host.
     pub(super) fn check(&self, here: &StoppedNode, survey: &Survey) -> anyhow::Result<()> {
         let majority = working_majority(here, survey).filter(|_| !self.allow_ending_majority);
-        let recovered = finished_take_over(survey).filter(|_| !self.allow_two_clusters);
+        let recovered = other_cluster(here, survey).filter(|_| !self.allow_two_clusters);
         // The advice to run the command on another host would be wrong while a cluster works.
         let is_needed = majority.is_none() && recovered.is_none();
         refuse([
@@ -111,10 +121,23 @@ impl Risks {
         ])
     }
 
+    /// Checks the replies of the former members before a node starts that an interrupted command has made the only voter. The last entry
+    /// of `here` is that of the take-over.
+    pub(super) fn check_repeated(&self, here: &StoppedNode, survey: &Survey) -> anyhow::Result<()> {
+        let has_more = |member: &AskedMember| last_of(member).is_some_and(|last| last.index >= here.last.index);
+        let newer = names(survey, has_more).filter(|_| !self.allow_lost_writes).map(|names| {
+            format!(
+                "since the interrupted take-over, {names} answered with newer writes: do not start this node, and run \
+                 `konsulctl recover rejoin --allow-lost-writes -` here with a token from there"
+            )
+        });
+        let other = other_cluster(here, survey).filter(|_| !self.allow_two_clusters);
+        refuse([(newer, "--allow-lost-writes"), (other, "--allow-two-clusters")])
+    }
+
     /// Checks that the members that answered before this node was stopped still answer. `again`: their second replies.
     pub(super) fn check_again(&self, again: &Survey) -> anyhow::Result<()> {
-        let is_gone =
-            |member: &AskedMember| matches!(member.reply, MemberReply::Silent(_) | MemberReply::Unreachable(_));
+        let is_gone = |member: &AskedMember| silence_of(member).is_some();
         let why = names(again, is_gone).filter(|_| !self.allow_two_clusters).map(|names| {
             format!("{names} stopped answering just now, so another take-over may have begun there: run this on one host only")
         });
@@ -124,12 +147,15 @@ impl Risks {
     /// Checks that no member is stopped on a host that is up, because a take-over looks like that. `is_known`: whether the user has
     /// accounted for the member with this name.
     pub(super) fn check_silent(&self, survey: &Survey, is_known: impl Fn(&str) -> bool) -> anyhow::Result<()> {
-        let why = survey.members.iter().find_map(|AskedMember { name, reply, .. }| match reply {
-            MemberReply::Silent(why) if !is_known(name) && !self.allow_two_clusters => Some(format!(
-                "{name} does not answer ({why}), but its host may be up, with newer writes or another take-over: start \
-                 its node, or make sure that it is off and stays off, then add --dead {name}"
-            )),
-            _no_objection => None,
+        let why = survey.members.iter().find_map(|member| {
+            let (name, why) = (&member.name, silence_of(member)?);
+            let is_up = !matches!(member.reply, MemberReply::Unreachable(_));
+            (is_up && !is_known(name) && !self.allow_two_clusters).then(|| {
+                format!(
+                    "{name} does not answer ({why}), but its host may be up, with newer writes or another take-over: \
+                     start its node, or make sure that it is off and stays off, then add --dead {name}"
+                )
+            })
         });
         refuse([(why, "--allow-two-clusters")])
     }
@@ -138,7 +164,7 @@ impl Risks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use MemberReply::{NewerEpoch, OlderEpoch, Removed, Runs, Silent, Unreachable};
+    use MemberReply::{Expired, NewerEpoch, OlderEpoch, Removed, Runs, Silent, Unreachable};
     use konsul_api::archive::ArchivedMember;
 
     fn at(term: u64, index: u64) -> MemberReply {
@@ -197,7 +223,8 @@ mod tests {
             (1, vec![(2, at(3, 90))], false, "2 of 3 voters", "--allow-ending-majority"),
             (4, vec![(1, at(3, 101)), (5, at(3, 102))], false, "run this on n5", "--allow-lost-writes"),
             (4, vec![(5, at(4, 50))], false, "run this on n5", "--allow-lost-writes"),
-            (4, vec![(5, Removed)], false, "according to n5", "--allow-lost-writes"),
+            (4, vec![(5, Removed)], false, "according to n5", "--allow-two-clusters"),
+            (4, vec![(5, Expired)], false, "a certificate has expired", "--allow-two-clusters"),
             (4, vec![(5, NewerEpoch)], false, "continues on n5", "--allow-two-clusters"),
             (4, vec![(5, Silent("refused".to_owned()))], false, "--dead n5", "--allow-two-clusters"),
             (4, vec![], true, "n4 lacks the sealing key", "--allow-missing-sealing-key"),
@@ -209,6 +236,12 @@ mod tests {
                 assert_eq!(refusal(id, &replies, lacks_key, risks).is_none(), *given == option, "{given} after: {why}");
             }
         }
+    }
+
+    #[test]
+    fn voters_that_refuse_an_expired_certificate_are_a_working_majority() {
+        let why = refusal(4, &[(1, Expired), (2, Expired)], false, &Risks::default()).expect("a refusal");
+        assert!(why.contains("stop n1, n2 for good: let the node of this host run"), "{why}");
     }
 
     #[test]

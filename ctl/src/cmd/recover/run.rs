@@ -149,9 +149,12 @@ impl Run {
 
     /// Decides whether this node continues. `here`: the node on this host. `ask`: returns the replies of the other members.
     fn decide(&self, here: &StoppedNode, ask: impl FnOnce() -> anyhow::Result<Survey>) -> anyhow::Result<Work> {
+        let left_behind = here.left_behind.clone().filter(|_| !self.risks.allow_two_clusters);
+        let here = &StoppedNode { left_behind, ..here.clone() };
         let is_alone = matches!(here.members.as_slice(), [only] if only.id == here.node_id);
         if here.epoch > 0 && is_alone && here.damage.is_none() && here.left_behind.is_none() {
             self.check_cluster(&here.cluster_id)?;
+            self.risks.check_repeated(here, &ask()?)?;
             return Ok(Work::Start(here.name.clone()));
         }
         let mut all = vec![here.clone()];

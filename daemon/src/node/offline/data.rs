@@ -29,7 +29,9 @@ pub(super) fn run(work: &OfflineData, args: &Args) -> ExitCode {
         OfflineData::Restore { file } => tell(configured(args).and_then(|config| restore::restore(&config, file))),
         OfflineData::Rename { name } => tell(configured(args).and_then(|config| rename::rename(&config, name))),
         OfflineData::Survey => tell(configured(args).and_then(survey::survey)),
-        OfflineData::Rejoin => tell(configured(args).and_then(rejoin::rejoin)),
+        OfflineData::Rejoin { allow_lost_writes } => {
+            tell(configured(args).and_then(|config| rejoin::rejoin(config, *allow_lost_writes)))
+        }
         OfflineData::Recover { node_id, term, index } => {
             let last = LogPosition { term: *term, index: *index };
             tell(configured(args).and_then(|config| recover(&config, *node_id, last)))
@@ -108,7 +110,8 @@ fn recover(config: &Config, node_id: u64, last: LogPosition) -> Found<RecoverAns
     let take_over = take_over(dir, Fork { epoch: identity.epoch, term: last.term, index: last.index }, former)?;
     let epoch = take_over.epoch;
     let backup = back_up(dir, recoveries(epoch))?;
-    take_over.store(dir).map_err(|error| (FAILED, format!("{}; nothing was changed", chain(&error))))?;
+    let noted = take_over.store(dir).and_then(|()| storage::return_from_behind(dir));
+    noted.map_err(|error| (FAILED, format!("{}; nothing was changed", chain(&error))))?;
     let entry = surgery(config, Identity { epoch, former: false, ..identity.clone() }, info)
         .map_err(|why| (FAILED, format!("{why}; a copy of the previous data is in {}", backup.display())))?;
     Ok(RecoverAnswer {

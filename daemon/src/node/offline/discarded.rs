@@ -4,7 +4,7 @@
 //! failed, and the last writes may never have been acknowledged.
 
 use super::{network_runtime, open_storage};
-use crate::cluster::take_over::{Fork, ToldFork};
+use crate::cluster::take_over::{Fork, TakeOver, ToldFork};
 use crate::config::Config;
 use crate::durable;
 use crate::raft_types::{Entry, EntryPayload, LogId};
@@ -22,6 +22,8 @@ use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
+/// The beginning of the name of a list.
+const FILE: &str = "discarded-writes";
 /// Bytes of the log that are read at once.
 const READ_BYTES_MAX: usize = 4 << 20;
 
@@ -29,7 +31,12 @@ const READ_BYTES_MAX: usize = 4 << 20;
 /// from joining, because its data is kept.
 pub(super) fn keep(config: &Config, left: &OfflineNode, joined: &Identity, told: ToldFork) -> DiscardedWrites {
     let Some(before) = &left.identity else { return unknown("its log cannot be read".to_owned()) };
-    let fork = match fork_of(before, joined, told) {
+    let dir = &config.storage.data_dir;
+    // This node may give up a take-over of its own, of which the cluster knows nothing.
+    let own =
+        TakeOver::load(dir).ok().flatten().filter(|own| (own.epoch, own.fork.epoch) == (before.epoch, joined.epoch));
+    let fork = match fork_of(before, joined, own.map_or(told, |own| ToldFork(Some(own.fork)))) {
+        Ok(None) if has_list(dir) => return listed_earlier(dir),
         Ok(Some(fork)) if left.last.is_some_and(|last| is_after(last, fork)) => fork,
         Ok(_) => return DiscardedWrites::default(),
         Err(why) => return unknown(why.to_owned()),
@@ -38,14 +45,24 @@ pub(super) fn keep(config: &Config, left: &OfflineNode, joined: &Identity, told:
     let indexes = next(left.purged)..next(left.last);
     let incomplete = (indexes.start > fork.index + 1)
         .then(|| format!("its log begins at index {}, and earlier writes are only in its snapshot", indexes.start));
-    let path = config.storage.data_dir.join(format!("discarded-writes-e{}.jsonl", before.epoch));
+    let path = dir.join(format!("{FILE}-e{}.jsonl", before.epoch));
     match list(config, indexes, fork, &path) {
         Ok(count) => DiscardedWrites { count, file: (count > 0).then(|| path.display().to_string()), incomplete },
         Err(error) => unknown(format!("list them in {}: {}", path.display(), chain(&error))),
     }
 }
 
-pub(super) fn unknown(why: String) -> DiscardedWrites {
+/// Describes the writes if an earlier run may have set the data aside.
+pub(super) fn listed_earlier(dir: &Path) -> DiscardedWrites {
+    unknown(format!("an earlier run has listed any in {}/{FILE}-*", dir.display()))
+}
+
+fn has_list(dir: &Path) -> bool {
+    let mut files = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    files.any(|file| file.file_name().to_string_lossy().starts_with(FILE))
+}
+
+fn unknown(why: String) -> DiscardedWrites {
     DiscardedWrites { incomplete: Some(why), ..DiscardedWrites::default() }
 }
 

@@ -16,11 +16,12 @@ use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::node::build;
 use crate::node::rejoin::{self, admission_dir, keep_token};
-use crate::storage;
+use crate::storage::{self, OfflineNode};
 use crate::telemetry::chain;
 use konsul_api::recover::RejoinAnswer;
 use std::io;
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs as _};
+use std::path::Path;
 
 const WHY: &str = "an operator lets this node join again";
 
@@ -29,7 +30,7 @@ fn refused(why: &str) -> (u8, String) {
 }
 
 /// Reads the token from standard input. If this is interrupted, running it again completes it.
-pub(super) fn rejoin(config: Config) -> Found<RejoinAnswer> {
+pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> Found<RejoinAnswer> {
     let text = io::read_to_string(io::stdin()).map_err(|error| (FAILED, format!("read the token: {error}")))?;
     let token = Token::parse(&text).map_err(|error| (PRECONDITION, chain(&error)))?;
     if !matches!(token.purpose(), Purpose::Join { .. }) {
@@ -55,13 +56,19 @@ pub(super) fn rejoin(config: Config) -> Found<RejoinAnswer> {
     let is_joining = storage::member_identity(dir).is_none() && matches!(rejoin::token(dir), Ok(Some(_)));
     // Also shows that the node does not run.
     let left = if is_joining { None } else { Some(look(dir)?) };
+    if !allow_lost_writes && left.as_ref().is_some_and(|left| is_only_voter(left, dir)) {
+        return Err(refused(
+            "this node is the only voter of its cluster, so it may have the only copy of acknowledged writes: start it, \
+             and let the other hosts join it (override: --allow-lost-writes)",
+        ));
+    }
     let _port = port.map_err(|error| {
         refused(&format!("listen on {listen}: {error}; run `systemctl stop konsul.service 'konsul-*.socket'` first"))
     })?;
     let entry = ask_for_admission(&config, &Newcomer { listen, data_dir: admission_dir(dir), ..me }, &token)?;
     let discarded = match &left {
         Some(left) => discarded::keep(&config, left, &entry.identity, entry.fork),
-        None => discarded::unknown(format!("an earlier run has listed any in {}/discarded-writes-*", dir.display())),
+        None => discarded::listed_earlier(dir),
     };
     let written = keep_token(dir, &token)
         .and_then(|()| storage::set_aside_later(dir, WHY))
@@ -69,6 +76,12 @@ pub(super) fn rejoin(config: Config) -> Found<RejoinAnswer> {
         .and_then(|()| storage::return_from_behind(dir));
     written.map_err(|error| (FAILED, chain(&error)))?;
     Ok(RejoinAnswer { name: config.node.name.clone(), data_dir: dir.display().to_string(), discarded })
+}
+
+/// Returns whether the cluster would end with this node. A node that another host or an earlier run has given up does not count.
+fn is_only_voter(left: &OfflineNode, dir: &Path) -> bool {
+    let is_given_up = matches!(storage::left_behind(dir), Ok(Some(_))) || matches!(rejoin::token(dir), Ok(Some(_)));
+    !is_given_up && left.identity.as_ref().is_some_and(|own| left.membership.voter_ids().eq([own.node_id]))
 }
 
 /// Returns whether this contact point is the port of this node. Names are resolved without a thread, because the user is switched later.

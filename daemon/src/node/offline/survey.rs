@@ -4,6 +4,7 @@ use super::owner::work_as_owner;
 use super::{FAILED, Found, PRECONDITION, failed, network_runtime};
 use crate::cluster::entry::sealing_keys;
 use crate::cluster::identity::IdentityFiles;
+use crate::cluster::take_over::{FormerMember, TakeOver};
 use crate::config::Config;
 use crate::metrics::PeerMetrics;
 use crate::node::build;
@@ -42,7 +43,12 @@ pub(super) fn survey(config: Config) -> Found<Survey> {
         let why = format!("{} does not belong to a member of a cluster; nothing was changed", dir.display());
         return Err((PRECONDITION, why));
     };
-    let local = LocalIdentity { cluster_id: Some(cluster_id), node_id, name, epoch };
+    // In the new epoch, the question would stop the former members.
+    let (members, asking_epoch) = match unstarted(&dir, &members, epoch) {
+        Some(TakeOver { fork, former, .. }) => (former.into_iter().map(as_member).collect(), fork.epoch),
+        None => (members, epoch),
+    };
+    let local = LocalIdentity { cluster_id: Some(cluster_id), node_id, name, epoch: asking_epoch };
     let pool = transport.map(|transport| Pool::new(transport, local, PeerMetrics::default(), runtime.handle()));
     let pool = pool.as_ref();
     let asked = members.into_iter().filter(|member| member.id != node_id).map(|member| async move {
@@ -55,6 +61,18 @@ pub(super) fn survey(config: Config) -> Found<Survey> {
     let members = runtime.block_on(join_all(asked));
     let cluster_id = uuid::Uuid::from_bytes(cluster_id).to_string();
     Ok(Survey { data_dir: dir.display().to_string(), cluster_id, node_id, epoch, lacks_sealing_key, members })
+}
+
+/// Returns the take-over that has made this node the only member, unless the node has run since.
+fn unstarted(dir: &Path, members: &[ArchivedMember], epoch: u32) -> Option<TakeOver> {
+    let take_over = TakeOver::load(dir).ok()?.filter(|it| it.epoch == epoch && members.len() == 1)?;
+    // This fails while the node runs.
+    let last = storage::look(dir).ok()?.last?;
+    (last.index == take_over.fork.index + 1).then_some(take_over)
+}
+
+fn as_member(FormerMember { name, rpc, .. }: FormerMember) -> ArchivedMember {
+    ArchivedMember { id: 0, name, rpc, voter: false }
 }
 
 fn has_sealing_key(config: &Config) -> Found<bool> {
