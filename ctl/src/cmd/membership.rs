@@ -96,8 +96,10 @@ fn steps(status: &ClusterStatus, wanted: &[&Member]) -> Vec<Step> {
     let leads = leader.is_some_and(|leader| wanted.iter().any(|member| member.id == leader));
     let lead = wanted.first().filter(|_| !leads).map(|first| Step::Lead(first.id));
     // A member that does not vote yet may be about to.
-    let others = status.members.iter().filter(|member| !is_wanted(member));
-    new.chain(lead).chain(others.map(|member| Step::Demote(member.id))).collect()
+    let mut others: Vec<&Member> = status.members.iter().filter(|member| !is_wanted(member)).collect();
+    // Members that are down come first, so that no step leaves a cluster that survives no failure.
+    others.sort_by_key(|member| member.state != Some(MemberState::Down));
+    new.chain(lead).chain(others.into_iter().map(|member| Step::Demote(member.id))).collect()
 }
 
 /// Gives the votes to these members, and takes those of the others.
@@ -137,7 +139,8 @@ pub(crate) async fn move_votes(args: &Move, context: &Context) -> anyhow::Result
             }
             Step::Demote(id) => {
                 confirm(|member| member.voter || !is_wanted(member), context).await?;
-                let answer = ask(Change::Demote, id, context).await?;
+                // Only the leader can check the number of voters at the moment of the change.
+                let answer = ask(Change::Demote, id, wanted.len() < 3 || args.force.force, context).await?;
                 if answer.already {
                     continue;
                 }
@@ -190,7 +193,7 @@ async fn promote(id: u64, wait: Duration, context: &Context) -> anyhow::Result<(
     let _busy = context.output.busy("waiting until the member has caught up".to_owned());
     let end = Instant::now() + wait;
     loop {
-        let answer = ask(Change::Promote, id, context).await?;
+        let answer = ask(Change::Promote, id, true, context).await?;
         if answer.done {
             return context.output.step("promote", &answer, || in_words(Change::Promote, &answer));
         }
@@ -201,8 +204,8 @@ async fn promote(id: u64, wait: Duration, context: &Context) -> anyhow::Result<(
     }
 }
 
-async fn ask(change: Change, id: u64, context: &Context) -> anyhow::Result<MembershipAnswer> {
-    let request = MembershipRequest { node: Some(id.to_string()), force: true };
+async fn ask(change: Change, id: u64, force: bool, context: &Context) -> anyhow::Result<MembershipAnswer> {
+    let request = MembershipRequest { node: Some(id.to_string()), force };
     let request = ApiRequest::post(change.path()).json(&request)?.patient(CHANGE);
     context.client.json_within(&request, CHANGE).await.context(INCOMPLETE)
 }

@@ -70,8 +70,7 @@ fn two_moves_at_once(all: &[&Node]) {
         }
     });
     let left = voters(all[0]).unwrap();
-    // Each move may take one vote before it notices the other one.
-    assert!(left.len() >= 2, "{left:?}");
+    assert!(left.len() >= 3, "{left:?}");
     konsulctl::done(all[0], moves[0].1);
     assert_eq!(voters(all[0]).unwrap(), ["n1", "n2", "n3"]);
 }
