@@ -130,6 +130,23 @@ fn secured_backups_are_encrypted_tested_without_the_key_and_restored_on_an_empty
     let files = host.files();
     assert!(files.len() > 3 && files.iter().all(|file| file.ends_with(".age")), "{files:?}");
 
+    // The end of the log is damaged, or encrypted for another key.
+    let last = files.iter().filter(|file| file.contains(".kls")).max().unwrap();
+    let whole = fs::read(last).unwrap();
+    fs::write(last, &whole[..whole.len() - 1]).unwrap();
+    for line in [VERIFY, "snapshot restore TO --yes"] {
+        let output = host.run(&format!("{line} --identity {}", key.display()));
+        let why = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(4) && why.contains("--to-index"), "{line}: {output:?}");
+    }
+    fs::write(last, whole).unwrap();
+
+    host.configure(&format!("KONSUL_BACKUP_OPTIONS=--recipients {recipient}"));
+    for line in ["snapshot backup", "snapshot follow --once --to TO"] {
+        assert_eq!(host.run(line).status.code(), Some(3), "{line}");
+    }
+    assert_eq!(host.files().len(), files.len());
+
     node.kill9();
     node.wipe();
     host.done(&format!(

@@ -122,8 +122,20 @@ impl Recipients {
     }
 
     /// Returns the recipients of everything that is written to a backup destination: these, or else those of the daily backup.
-    pub(super) fn or_configured(&self) -> Self {
-        if self.is_nobody() { Self::configured(&BackupConf::read()) } else { self.clone() }
+    pub(super) fn or_configured(&self) -> anyhow::Result<Self> {
+        if self.is_nobody() { Self::intended(&BackupConf::read()) } else { Ok(self.clone()) }
+    }
+
+    /// Like `configured`, but a mistyped option for encryption is an error, so that nothing is written in plain form.
+    fn intended(conf: &BackupConf) -> anyhow::Result<Self> {
+        let found = Self::configured(conf);
+        let options = conf.value(BACKUP_OPTIONS).unwrap_or_default();
+        if found.is_nobody() && ["recip", "age1", "ssh-"].iter().any(|part| options.contains(part)) {
+            return Err(unmet(format!(
+                "{BACKUP_OPTIONS} is meant to encrypt, but has neither --recipient nor --recipients-file; correct it"
+            )));
+        }
+        Ok(found)
     }
 
     pub(crate) fn is_nobody(&self) -> bool {

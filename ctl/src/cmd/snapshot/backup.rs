@@ -45,7 +45,7 @@ pub(crate) struct Backup {
 }
 
 pub(super) async fn run(mut backup: Backup, context: &Context) -> anyhow::Result<Exit> {
-    backup.recipients = backup.recipients.or_configured();
+    backup.recipients = backup.recipients.or_configured()?;
     let cluster_id = backup.check(context).await?;
     if backup.dry_run {
         backup.show_plan(&cluster_id, context).await?;

@@ -86,8 +86,8 @@ impl BackupIndex {
         let competes = |epoch: &u32| match wanted {
             _ if are_rivals(*epoch, base.epoch) => until_ms(*epoch).saturating_add(GIVEN_UP_MS) > base.created_ms(),
             // The lost majority has continued after the recovery, or a clock was wrong.
-            Wanted::Time(_) => *epoch != base.epoch && until_ms(*epoch) > base.created_ms(),
-            Wanted::Everything | Wanted::Index(_) => false,
+            Wanted::Time(_) | Wanted::Everything => *epoch != base.epoch && until_ms(*epoch) > base.created_ms(),
+            Wanted::Index(_) => false,
         };
         let others: BTreeSet<u32> = self.bases(wanted).map(|archive| archive.epoch).filter(competes).collect();
         let epoch = base.epoch;
@@ -253,7 +253,9 @@ mod tests {
         // The lost majority has returned, and has archived its log.
         let returned = || kept(&[(0, 10, 0), (ONE, 1_000, 20)], &[(0, 11, 15, 40)]);
         assert!(epoch(returned(), Wanted::Time(at(30))).is_err());
-        assert_eq!(epoch(returned(), Wanted::Everything), Ok(Some(ONE)));
+        assert!(epoch(returned(), Wanted::Everything).is_err());
+        let ended = kept(&[(0, 10, 0), (ONE, 1_000, 50)], &[(0, 11, 15, 40)]);
+        assert_eq!(epoch(ended, Wanted::Everything), Ok(Some(ONE)));
     }
 
     #[test]

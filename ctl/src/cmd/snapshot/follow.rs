@@ -91,7 +91,7 @@ struct Follower<'f> {
 }
 
 pub(super) async fn run(args: &Follow, context: &Context) -> anyhow::Result<Exit> {
-    let args = &Follow { recipients: args.recipients.or_configured(), ..args.clone() };
+    let args = &Follow { recipients: args.recipients.or_configured()?, ..args.clone() };
     let follower = Follower {
         args,
         context,

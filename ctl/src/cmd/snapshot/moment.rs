@@ -23,7 +23,7 @@ use konsul_api::{
     number::to_u64,
     time::rfc3339,
 };
-use std::{fs, path::Path, time::Duration};
+use std::{cell::RefCell, fs, path::Path, time::Duration};
 
 /// Which moment.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -242,7 +242,7 @@ impl Search<'_> {
     async fn replay(&self, base: &Shelved, archive: &Readable) -> anyhow::Result<RestoredState> {
         let dir = tempfile::tempdir().context("create a temporary directory")?;
         let log = self.kept.behind(base, self.wanted);
-        self.fetch(&log, dir.path()).await?;
+        let unread = self.fetch(&log, dir.path()).await?;
         let out = dir.path().join("then.kbs");
         let mut answer = self.replayed(archive, dir.path(), &out);
         if let Err(error) = &answer
@@ -259,6 +259,11 @@ impl Search<'_> {
             answer = self.replayed(archive, dir.path(), &out);
         }
         let answer = answer?;
+        let index = answer.archive.index;
+        if let Some((_, why)) = unread.iter().find(|(last, _)| self.wanted == Wanted::Everything && *last > index) {
+            let text = format!("the end of the log cannot be read: {why}. --to-index {index} is the state before it");
+            return Err(Stopped::because(Exit::Damaged, text));
+        }
         let place = self.source.place;
         let name = match self.wanted {
             Wanted::Time(ms) => format!("{place} as of {}", rfc3339(ms)),
@@ -288,8 +293,10 @@ impl Search<'_> {
         daemon::answer(&mut command)
     }
 
-    /// Copies the segments of the place under their own names. Damaged ones are omitted, because the moment may not need them.
-    async fn fetch(&self, log: &Log<'_>, dir: &Path) -> anyhow::Result<()> {
+    /// Copies the segments of the place under their own names. Damaged ones are omitted, because the moment may not need them. Returns the
+    /// last index and the error of each of these.
+    async fn fetch(&self, log: &Log<'_>, dir: &Path) -> anyhow::Result<Vec<(u64, String)>> {
+        let unread = RefCell::new(Vec::new());
         let bar = self.context.output.progress(Some(to_u64(log.segments.len())));
         let names: Vec<&str> = log.segments.iter().map(|segment| segment.name.as_str()).collect();
         let keep = |number: usize, file: Readable| {
@@ -302,6 +309,7 @@ impl Search<'_> {
             match kept {
                 Err(error) if is_damaged(&error) => {
                     self.context.output.note(&format!("{error:#}"));
+                    unread.borrow_mut().push((log.segments[number].last, format!("{error:#}")));
                     Ok(())
                 }
                 kept => kept,
@@ -309,7 +317,7 @@ impl Search<'_> {
         };
         self.source.place.fetch_each(&names, self.context, keep).await?;
         bar.finish_and_clear();
-        Ok(())
+        Ok(unread.into_inner())
     }
 
     /// Adds entries that the node still has after the kept log, until the moment is certain. Returns whether the node had any.

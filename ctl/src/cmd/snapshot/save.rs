@@ -153,7 +153,7 @@ async fn judge_settings(save: &Save, context: &Context) {
 }
 
 async fn attempt(save: &Save, context: &Context) -> anyhow::Result<Outcome<Saved>> {
-    let recipients = if save.to.is_some() { save.recipients.or_configured() } else { save.recipients.clone() };
+    let recipients = if save.to.is_some() { save.recipients.or_configured()? } else { save.recipients.clone() };
     let encrypted = !recipients.is_nobody();
     if save.scheduled
         && let Some(why) = scheduled_node::leaders(context).await?
