@@ -1,5 +1,6 @@
 //! `konsulctl diff` and `apply`: a folder has the configuration of the cluster.
 
+mod mistakes;
 mod random;
 
 use crate::support::ask;
@@ -265,6 +266,8 @@ fn an_invalid_file_is_named_before_the_first_write() {
         ("acl/roles/web.json", r#"{"Name": "web", "Policies": [{"Name": "frist"}]}"#, "frist"),
         ("acl/roles/web.json", r#"{"Name": "web", "NodeIdentities": [{"NodeName": "n1"}]}"#, "datacenter"),
         ("kv/app/large", "x".repeat(600_000).as_str(), "http.value_bytes_max"),
+        ("Konsul-apply.toml.txt", "", "rename it"),
+        ("acl/policies/web.hcl.txt", "", "only files like"),
         (long_key.as_str(), "x", "at most 1024"),
     ] {
         let dir = tempfile::tempdir().unwrap();

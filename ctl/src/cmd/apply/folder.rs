@@ -4,7 +4,7 @@
 
 use super::scope::{MANIFEST, Scope, read_manifest};
 use crate::{cmd::kv::Entry, exit::usage, file, output::counted};
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use konsul_api::{number::to_u64, text};
 use std::{
     collections::{BTreeMap, HashSet},
@@ -22,7 +22,7 @@ const NAMED_MAX: usize = 5;
 /// Names and endings of files that editors, Git and operating systems leave behind, or that describe a repository. In lower case.
 const STRAY_NAMES: [&str; 7] =
     ["readme", "readme.md", "readme.rst", "readme.txt", "codeowners", "thumbs.db", "desktop.ini"];
-const STRAY_ENDINGS: [&str; 5] = ["~", ".bak", ".orig", ".rej", ".swp"];
+const STRAY_ENDINGS: [&str; 7] = ["~", ".bak", ".orig", ".rej", ".swo", ".swp", ":zone.identifier"];
 
 /// The value of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,8 +76,9 @@ impl Folder {
         }
         let manifest = read_manifest(dir)?;
         let mut folder = Self::default();
-        if let Some(text) = &manifest {
-            folder.scope = Scope::parse(text, dir)?;
+        match &manifest {
+            Some(text) => folder.scope = Scope::parse(text, dir)?,
+            None => check_no_misnamed_manifest(dir)?,
         }
         let with_files = folder.read_keys(&dir.join("kv"), "")?;
         if manifest.is_none() {
@@ -213,6 +214,16 @@ impl Folder {
     }
 }
 
+/// Refuses a name like `konsul-apply.toml.txt`, because the keys that such a file ignores would be pruned.
+fn check_no_misnamed_manifest(dir: &Path) -> anyhow::Result<()> {
+    for entry in fs::read_dir(dir).with_context(|| format!("read the folder {}", dir.display()))? {
+        let path = entry?.path();
+        let name = path.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase().replace('_', "-");
+        ensure!(!name.contains(MANIFEST), "{}: this file has no effect; rename it to {MANIFEST}", path.display());
+    }
+    Ok(())
+}
+
 /// Whether a file or folder with this name stands for nothing.
 pub(super) fn is_stray(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
@@ -243,7 +254,10 @@ fn read_file(path: &Path) -> anyhow::Result<Vec<u8>> {
 pub(super) fn read_lines(path: &Path) -> anyhow::Result<Vec<(Vec<u8>, Value)>> {
     let content = file::text_file(path).with_context(|| format!("read {}", path.display()))?;
     let entry_of = |line: &str| -> anyhow::Result<(Vec<u8>, Value)> {
-        let entry: Entry<'_> = serde_json::from_str(line)?;
+        // The error of the parser may quote a value, which can be a secret.
+        let invalid =
+            |error: serde_json::Error| anyhow!("it is not an entry of `kv export`, see column {}", error.column());
+        let entry: Entry<'_> = serde_json::from_str(line).map_err(invalid)?;
         if entry.value.is_none() {
             // `null` is an empty value, but a misspelt member must not empty the key.
             let members: BTreeMap<String, serde_json::Value> = serde_json::from_str(line)?;

@@ -56,7 +56,7 @@ pub(crate) struct Diff {
 #[command(
     after_help = "Prints the difference, asks, and writes it. A key that another client changes meanwhile is not overwritten: \
                   the command shows the new difference and asks again.\n\n\
-                  Exit codes: 0 the cluster has what the folder has, 1 failed or not confirmed, 2 wrong usage, an invalid file, \
+                  Exit codes: 0 done, also if differences stay that it counts, 1 failed or not confirmed, 2 wrong usage, an invalid file, \
                   or most keys would be deleted without --prune=all, 3 with --yes: another client changed a key meanwhile, \
                   10 no leader\n\n\
                   Examples:\n  konsulctl apply --init app/ config   # begin: write the keys below app/ into the folder\n  \
@@ -165,6 +165,7 @@ pub(crate) async fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit
             Err(error) => return Err(error),
         }
     }
+    show::left_out(&folder.left_out, context)?;
     let Progress { made, left, .. } = progress;
     let done = serde_json::json!({ "changed": made > 0, "changes": made, "left": left });
     let same = "the cluster has what the folder has";
@@ -242,7 +243,7 @@ async fn attempt(
 }
 
 async fn read_folder(dir: &std::path::Path, context: &Context) -> anyhow::Result<Folder> {
-    let mut folder = Folder::read(dir)?;
+    let mut folder = Folder::read(dir).map_err(|error| usage(format!("{error:#}")))?;
     if !folder.strays.is_empty() {
         let mut names: Vec<String> =
             folder.strays.iter().take(STRAYS_MAX).map(|path| path.display().to_string()).collect();

@@ -21,6 +21,8 @@ use std::{collections::HashSet, time::Duration};
 
 /// The audit has its row of a deletion within this time.
 const AUDIT_DELAY_MAX: Duration = Duration::from_secs(30);
+/// The parts of one large deletion follow each other within this time.
+const PARTS_APART_MAX: Duration = Duration::from_secs(60);
 /// Changes in one answer of the server.
 const PAGE: &str = "1000";
 
@@ -165,9 +167,19 @@ async fn undo_deletion(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
     if written < deleted.len() {
         context.output.note(&format!("not changed, because they exist again: {}", keys(deleted.len() - written)));
     }
-    context.output.result(&serde_json::json!({ "written": written }), || {
-        format!("put back {}, deleted by {}", keys(written), described(&last))
+    let has_more = has_earlier_part(&last, prefix, context).await;
+    context.output.result(&serde_json::json!({ "written": written, "more": has_more }), || {
+        let more =
+            if has_more { ". That client deleted more keys just before: repeat this command for them" } else { "" };
+        format!("put back {}, deleted by {}{more}", keys(written), described(&last))
     })
+}
+
+/// Returns whether the deletion that is the last one now may belong to the same command as the undone one.
+async fn has_earlier_part(undone: &KeyChange, prefix: &Key, context: &Context) -> bool {
+    let Ok(Some(earlier)) = last_deletion(prefix, context).await else { return false };
+    let apart_ms = undone.time.zip(earlier.time).map(|(undone, earlier)| undone.saturating_sub(earlier));
+    earlier.writer == undone.writer && apart_ms.is_some_and(|apart_ms| apart_ms < millis(PARTS_APART_MAX))
 }
 
 /// Returns the changes under a prefix before this index and key, newest first. After the last one, the answer is empty.
