@@ -59,8 +59,12 @@ pub(super) fn headline(answer: Option<&Problems>, findings: &[Finding]) -> Strin
         return answer.headline.clone();
     }
     let first_line = |finding: &Finding| finding.found.lines().next().unwrap_or_default().to_owned();
-    let is_unanswered =
-        |finding: &&Finding| ["cluster", "quorum"].contains(&finding.check) && finding.verdict != Verdict::Ok;
+    let is_unanswered = |finding: &&Finding| match finding.verdict {
+        Verdict::Ok => false,
+        // A cluster with few voters still answers.
+        Verdict::Warning => finding.check == "cluster",
+        Verdict::Problem | Verdict::Unknown => ["cluster", "quorum"].contains(&finding.check),
+    };
     let unanswered = findings.iter().find(is_unanswered);
     if let Some(unanswered) = unanswered {
         return format!("It is unknown what fails: {}", first_line(unanswered));
@@ -124,5 +128,7 @@ mod tests {
         );
         let silent = unknown("cluster", "n1 did not answer", "start it");
         assert_eq!(headline(None, &[full, silent]), "It is unknown what fails: n1 did not answer");
+        let alone = warning("quorum", "one voter", "add nodes");
+        assert!(!headline(None, &[alone]).contains("one voter"));
     }
 }
