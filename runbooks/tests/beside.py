@@ -1,4 +1,4 @@
-"""Servers that pages need in addition to the cluster: Consul, to move from, and a bucket, to restore from."""
+"""The server of Consul from which a page moves."""
 
 import contextlib
 import json
@@ -25,6 +25,8 @@ def fetched(library, function):
 
 # Below the ports that the kernel chooses. One Consul runs at a time, in the network of the test.
 CONSUL_PORTS = {"http": 24500, "server": 24300, "serf-lan": 24301, "serf-wan": -1, "dns": -1, "grpc": -1}
+# Requests without a token are allowed, so that the test can prepare data.
+ACL = 'acl { enabled = true, default_policy = "allow", tokens { master = "00000000-0000-4000-8000-000000000001" } }'
 
 
 class Consul:
@@ -38,7 +40,8 @@ class Consul:
         ports = [f"-{name}-port={port}" for name, port in CONSUL_PORTS.items()]
         self.log = work / "consul.log"
         with self.log.open("w") as log:
-            self.process = subprocess.Popen([program, "agent", "-dev", "-bind=127.0.0.1", *ports], stdout=log, stderr=log)
+            self.process = subprocess.Popen([program, "agent", "-dev", "-bind=127.0.0.1", f"-hcl={ACL}", *ports],
+                                            stdout=log, stderr=log)
         end = time.monotonic() + PATIENCE_S
         while not self.leads():
             if self.process.poll() is not None or time.monotonic() > end:
@@ -60,28 +63,3 @@ class Consul:
         # Consul 1.8 makes it whenever it starts, whatever TMPDIR says, and puts nothing there.
         with contextlib.suppress(OSError):
             os.rmdir("/tmp/consul-test")
-
-
-class Bucket:
-    """S3 with an empty bucket "backups", as moto plays it."""
-
-    # Pages name it by the environment only.
-    usual_address = address = "s3"
-
-    def __init__(self, moto):
-        server = ROOT / "daemon/tests/support/s3.py"
-        self.process = subprocess.Popen([moto / "bin/python", server], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        told = self.process.stdout.readline()
-        if not told:
-            raise Failed("S3 did not start")
-        told = json.loads(told)
-        self.environment = {
-            "AWS_ENDPOINT_URL": told["endpoint"],
-            "AWS_ACCESS_KEY_ID": told["access_key_id"],
-            "AWS_SECRET_ACCESS_KEY": told["secret_access_key"],
-        }
-
-    def stop(self):
-        self.process.stdin.close()
-        self.process.stdout.close()
-        self.process.wait()

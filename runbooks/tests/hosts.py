@@ -94,19 +94,10 @@ class Hosts:
             holder.stdout.close()
 
 
-def block_with(text, kind, line):
-    """The block of a page that contains this line."""
-    blocks = [part.split("```", 1)[0] for part in text.split(f"```{kind}\n")[1:]]
-    return next(block for block in blocks if line in block)
-
-
-def move_from_consul(page, scratch, programs):
+def move_from_consul(page, blocks, scratch, programs):
     """Runs Konsul beside Consul, and then gives it the usual ports, as the page says. Moved clients keep their new address."""
-    text = page.read_text()
-    config = block_with(text, "toml", "[peer]")
-    begin = block_with(text, "text", "systemctl enable --now konsul")
-    may_restart = block_with(text, "text", "cluster can-restart")
-    usual_ports = block_with(text, "text", "systemctl disable --now consul")
+    config = page.read_text().split("```toml\n")[1].split("```")[0]
+    begin, may_restart, usual_ports = blocks
     hosts = Hosts(programs)
     try:
         hosts.start(scratch)

@@ -27,7 +27,7 @@ declare -A NEEDS=(
   [scripts]="$STAGES bats curl jq nft mkfs.ext4 python3 virtualenv age faketime"
   [ui]="$STAGES npm chromium"
   [grafana]="$STAGES python3 npm prometheus promtool amtool"
-  [runbooks]="$STAGES python3 virtualenv age curl"
+  [runbooks]="$STAGES python3 age curl jq"
   [clients]="ip python3 virtualenv npm curl prometheus"
   [agents]="$BUILDS ip nft"
   [upgrade]="$BUILDS git mkfs.ext4"
@@ -36,6 +36,7 @@ declare -A NEEDS=(
   [hosts]="$PACKS bats jq ip mkfs.ext4 python3 virtualenv age curl gpg ssh systemd-nspawn mmdebstrap runc umoci"
   [release]="$PACKS bats jq ip python3 curl gpg zstd apt-ftparchive createrepo_c dnf cmark-gfm mandoc update-ca-certificates umoci"
 )
+NEEDS[typed]=${NEEDS[hosts]}
 NEEDS[cluster]=${NEEDS[faults]}
 # The Debian packages of the programs that have another name.
 declare -A PACKAGE_OF=(
@@ -100,7 +101,9 @@ step_shellcheck() {
   shellcheck --external-sources "${scripts[@]}" scripts/lib/*.bash scripts/tests/*.bats scripts/tests/*.bash packaging/tests/*.bash
 }
 step_python() {
-  local scripts typed=(scripts/bench-{agents,fleet} scripts/lib/*.py daemon/tests/clients/{consul_differential.py,differential}) ruff mypy
+  local scripts ruff mypy
+  local typed=(scripts/bench-{agents,fleet} scripts/lib/*.py daemon/tests/clients/{consul_differential.py,differential})
+  typed+=(packaging/tests/application.py)
   mapfile -t scripts < <(grep -lrs --exclude-dir=node_modules '^#!.*python3$' scripts grafana packaging runbooks daemon/tests)
   # shellcheck source=/dev/null
   . scripts/lib/moto.bash && ruff=$(python_environment "$PWD" ruff==0.17.8) && mypy=$(python_environment "$PWD" mypy==2.5.0) &&
@@ -133,8 +136,7 @@ step_grafana() {
 # One runbook describes the migration from Consul. If Consul cannot be fetched, that page is skipped.
 step_runbooks() {
   # shellcheck source=/dev/null
-  . scripts/lib/moto.bash && moto_environment "$PWD" >/dev/null &&
-    . scripts/lib/consul.bash && { consul_program "$PWD" >/dev/null || true; } &&
+  . scripts/lib/consul.bash && { consul_program "$PWD" >/dev/null || true; } &&
     in_own_network runbooks/tests/run
 }
 install_cargo_deny() {
@@ -208,7 +210,8 @@ step_clients() {
   daemon/tests/clients/run &&
     daemon/tests/clients/run --agent consul_cli haproxy npm_consul
 }
-step_hosts() {
+# Runs files of bats on hosts with the packages.
+on_hosts() {
   [[ $EUID -eq 0 ]] || skip "needs root"
   grep --quiet overlay /proc/filesystems || skip "no overlay file systems here"
   unshare --net true 2>/dev/null || skip "no network namespaces here"
@@ -216,5 +219,7 @@ step_hosts() {
     export PACKAGES=$PWD/target/package/test
     grep --quiet '^package *ok ' "$SUMMARY" || scripts/package --profile test || return
   fi
-  bats --timing packaging/tests/{hosts,packages,agents,beside,ansible,image}.bats
+  bats --timing "$@"
 }
+step_hosts() { on_hosts packaging/tests/{hosts,packages,agents,beside,ansible,image}.bats; }
+step_typed() { on_hosts packaging/tests/runbooks.bats; }

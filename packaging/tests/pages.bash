@@ -1,0 +1,96 @@
+# Types the blocks of a runbook in their order, as a user who needs sudo, and watches an application meanwhile. For bats, after hosts.bash.
+# shellcheck shell=bash
+
+# Splits the page $1 into its blocks of commands.
+page_begin() {
+  PAGE=$REPO/runbooks/$1.md
+  BLOCK=0
+  awk -v to="$BATS_TEST_TMPDIR/block-" '/^```/ { is_in = $0 == "```bash"; count += is_in; next } is_in { print >(to count) }' "$PAGE"
+}
+
+# Fails if a block of the page was not typed.
+page_end() {
+  [[ ! -e $BATS_TEST_TMPDIR/block-$((BLOCK + 1)) ]] || {
+    echo "not typed: $(cat "$BATS_TEST_TMPDIR/block-$((BLOCK + 1))")" >&2
+    return 1
+  }
+}
+
+# typed HOSTS WORDS [SED_SCRIPT]: types the next block on each of these hosts. It has to contain the words, and every line has to succeed.
+# The script replaces the examples in it. Exported variables remain for the next block on the same host.
+typed() {
+  BLOCK=$((BLOCK + 1))
+  typed_again "$BLOCK" "$@"
+}
+
+# typed_again NUMBER HOSTS WORDS [SED_SCRIPT]: like `typed`, for an earlier block. The output is also in the file $TYPED.
+typed_again() {
+  local block=$BATS_TEST_TMPDIR/block-$1 n status=0
+  grep --quiet --fixed-strings -- "$3" "$block" || {
+    echo "block $1 of $PAGE lacks: $3" >&2
+    return 1
+  }
+  TYPED=$BATS_TEST_TMPDIR/typed
+  for n in $2; do
+    sed "${4:-}" "$block" | tee "$(home "$n")/.block" | sed "s/^/n$n\$ /"
+    as_alice "$n" 'set -eo pipefail; touch .exported; . ./.exported; . ./.block; export -p >.exported' >"$TYPED" 2>&1 || status=$?
+    cat "$TYPED"
+    ((status == 0)) || return "$status"
+  done
+  date +%s >"$HOSTS_DIR/last-line"
+}
+
+# Prints the directory of the user on host $1.
+home() { echo "$HOSTS_DIR/$1/root/home/alice"; }
+
+# copy FILE FROM TO...: copies a file of the user to other hosts.
+copy() {
+  local n
+  for n in "${@:3}"; do cp --preserve=all "$(home "$2")/$1" "$(home "$n")/"; done
+}
+
+# Starts the application on host $1. Its token is in the file $HOSTS_DIR/application.token.
+application_begin() {
+  touch "$HOSTS_DIR"/{application.token,may-be-lost}
+  echo 0 >"$HOSTS_DIR/failures"
+  ip netns exec "$HOSTS_NAME-$1" "$BATS_TEST_DIRNAME/application.py" "$HOSTS_DIR/application.token" >>"$HOSTS_DIR/application" 2>&1 3>&- &
+  echo $! >"$HOSTS_DIR/application.pid"
+}
+
+acknowledged() { sed --quiet 's/^wrote //p' "$HOSTS_DIR/application"; }
+
+last_write() { acknowledged | tail --lines=1; }
+
+# Returns whether the application has completed ten rounds since the last failure.
+application_works() { [[ $(tail --lines=10 "$HOSTS_DIR/application" | grep --count '^wrote ') == 10 ]]; }
+
+# Forgets the failures of an outage when the application works again, and the writes that the outage may have lost. The arguments are the
+# last write that must have survived, and the last one before the outage.
+outage_end() {
+  local key is_lost=
+  wait_until "the application works again" 60 has_recovered_after "$2"
+  acknowledged | while read -r key; do
+    [[ -z $is_lost ]] || echo "$key"
+    [[ $key != "$1" ]] || is_lost=yes
+    [[ $key != "$2" ]] || is_lost=
+  done >>"$HOSTS_DIR/may-be-lost"
+  grep --count '^FAILED ' "$HOSTS_DIR/application" >"$HOSTS_DIR/failures" || true
+}
+
+has_recovered_after() { application_works && ! acknowledged | tail --lines=10 | grep --quiet --line-regexp "$1"; }
+
+# Checks that the application has had no failure outside of an outage, and that host $1 has all acknowledged writes.
+application_is_whole() {
+  local keys
+  wait_until "the application writes" 30 has_recovered_after "$(last_write)"
+  ! grep '^FAILED ' "$HOSTS_DIR/application" | tail --lines=+$(($(<"$HOSTS_DIR/failures") + 1)) | grep . || return 1
+  keys=$(acknowledged)
+  on "$1" konsulctl kv list app/ | cat - "$HOSTS_DIR/may-be-lost" >"$BATS_TEST_TMPDIR/keys"
+  ! grep --invert-match --line-regexp --fixed-strings --file="$BATS_TEST_TMPDIR/keys" <<<"$keys"
+}
+
+# Some consequences of a command show only after a timeout or a periodic task.
+minute_after_last_line() {
+  local left=$(($(<"$HOSTS_DIR/last-line") + 60 - $(date +%s)))
+  ((left <= 0)) || sleep "$left"
+}
