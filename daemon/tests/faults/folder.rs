@@ -267,6 +267,7 @@ fn an_invalid_file_is_named_before_the_first_write() {
         ("acl/roles/web.json", r#"{"Name": "web", "NodeIdentities": [{"NodeName": "n1"}]}"#, "datacenter"),
         ("kv/app/large", "x".repeat(600_000).as_str(), "http.value_bytes_max"),
         ("Konsul-apply.toml.txt", "", "rename it"),
+        ("KV", "", "rename it to kv"),
         ("acl/policies/web.hcl.txt", "", "only files like"),
         (long_key.as_str(), "x", "at most 1024"),
     ] {

@@ -249,6 +249,7 @@ fn two_take_overs_are_reported_and_the_writes_of_the_side_that_is_given_up_are_l
     wait_for(n2, "/v1/kv/color?raw", "one");
     // A repetition does not deny the loss.
     n3.terminate();
+    wait_for(n1, "/v1/health/state/critical", "n3");
     let again = format!("rejoin {}", konsulctl::done(n1, "cluster generate-token --role learner"));
     Recover::on(n3, &again).ends(0, "an earlier run has listed");
     wait_until("the split has ended", || {

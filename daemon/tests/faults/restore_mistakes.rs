@@ -94,6 +94,7 @@ fn mistakes_in_a_restore_are_refused_or_end_right() {
     assert_eq!((output.status.code(), color(n1).as_str()), (Some(PARTIAL), "red"));
     n3.start();
     cluster.wait_healthy();
+    konsulctl::done(n1, "acl enable --watch");
     ends(n1, "acl refusals", PARTIAL, "these agents are silent: n4");
 }
 

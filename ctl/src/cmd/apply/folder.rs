@@ -76,9 +76,9 @@ impl Folder {
         }
         let manifest = read_manifest(dir)?;
         let mut folder = Self::default();
-        match &manifest {
-            Some(text) => folder.scope = Scope::parse(text, dir)?,
-            None => check_no_misnamed_manifest(dir)?,
+        check_top_names(dir, manifest.is_some())?;
+        if let Some(text) = &manifest {
+            folder.scope = Scope::parse(text, dir)?;
         }
         let with_files = folder.read_keys(&dir.join("kv"), "")?;
         if manifest.is_none() {
@@ -214,12 +214,17 @@ impl Folder {
     }
 }
 
-/// Refuses a name like `konsul-apply.toml.txt`, because the keys that such a file ignores would be pruned.
-fn check_no_misnamed_manifest(dir: &Path) -> anyhow::Result<()> {
+/// Refuses names like `konsul-apply.toml.txt` and `KV`. They would not be read, and the keys that they protect would be pruned.
+fn check_top_names(dir: &Path, has_manifest: bool) -> anyhow::Result<()> {
     for entry in fs::read_dir(dir).with_context(|| format!("read the folder {}", dir.display()))? {
         let path = entry?.path();
-        let name = path.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase().replace('_', "-");
-        ensure!(!name.contains(MANIFEST), "{}: this file has no effect; rename it to {MANIFEST}", path.display());
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let meant = match name.to_ascii_lowercase().replace('_', "-") {
+            lower if lower != name && (lower == "kv" || lower == "acl") => lower,
+            lower if lower.contains(MANIFEST) && !has_manifest => MANIFEST.to_owned(),
+            _ => continue,
+        };
+        bail!("{}: this name has no effect; rename it to {meant}", path.display());
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ use serde_json::json;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Lists the hosts of the catalog: servers, which are the members of the cluster, agents, and \
                         external hosts, which clients registered. `konsulctl cluster peers` shows the members as Raft \
-                        sees them. VERSION is that of an agent; `konsulctl upgrade status` shows the versions of the \
+                        sees them. VERSION is that of an agent; `konsulctl upgrade status` also shows those of the \
                         servers. Exit code 1 if there is no such host.\n\n\
                         Examples:\n  konsulctl nodes\n  konsulctl nodes web1\n  konsulctl nodes --silent\n  \
                         konsulctl nodes --watch\n  konsulctl nodes remove web1-consul")]
