@@ -23,6 +23,7 @@ line=${*: -1} host=${*: -2:1}
 host=${host#*@}
 case $line in
   *dpkg-query*) cat "$HOSTS/$host.version" ;;
+  *"--json nodes"*) echo '[{"name": "web1", "address": "", "status": "passing", "services": 0, "kind": "agent", "version": "1"}]' ;;
   *"cluster peers"*) cat "$HOSTS/peers.json" ;;
   *"cluster status"*) cat "$HOSTS/status.json" ;;
   *"snapshot status"*) printf '{"saved":null,"verified":{"time":"%s","index":1,"bytes":1,"took_ms":1}}' "$(date --utc +%Y-%m-%dT%H:%M:%SZ)" ;;
@@ -54,7 +55,8 @@ upgrade() {
   ! command -v konsulctl || skip "there is one"
   upgrade --dry-run
   [ "$status" -eq 0 ]
-  [ "${lines[-1]}" = "would upgrade n1 (n1.invalid) and watch it for 0 s" ]
+  [ "${lines[-3]}" = "would upgrade n1 (n1.invalid) and watch it for 0 s" ]
+  [ "${lines[-1]}" = "version 1 on 1 agent: web1" ]
   [ ! -e installed ]
   upgrade
   [ "$status" -eq 0 ]

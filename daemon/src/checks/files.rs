@@ -81,6 +81,11 @@ impl Definitions {
         std::thread::scope(|scope| scope.spawn(read).join()).expect("reading definitions does not panic")
     }
 
+    /// Returns whether a check runs a script.
+    pub fn has_scripts(&self) -> bool {
+        !self.scripts.is_empty()
+    }
+
     fn mistake(&mut self, path: &Path, line: usize, why: String) {
         self.mistakes.push(Mistake { path: path.to_owned(), line, why });
     }

@@ -1,7 +1,7 @@
 //! Reads the files that the configuration names as a start would, for `--check-config`.
 
 use super::{Config, Problem, TlsMode};
-use crate::checks::Definitions;
+use crate::checks::{Definitions, ScriptChecks};
 use crate::tls::{ClientTls, Tls, TlsError, unread_certificate};
 use konsul_api::error::chain;
 use std::io::ErrorKind;
@@ -9,11 +9,15 @@ use std::io::ErrorKind;
 /// The directory in which systemd provides credentials, but only to the running service.
 const CREDENTIALS: &str = "/run/credentials";
 
-/// Returns warnings about the files that this process cannot check, or else all mistakes.
+/// Returns the warnings, or all mistakes if there are any.
 pub(super) fn files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
     let definitions = Definitions::read_as_node(&config.agent.services_dir, &config.storage.data_dir);
-    let mut mistakes: Vec<Problem> = definitions.mistakes.into_iter().map(Problem::in_definitions).collect();
     let mut warnings = unread_certificates(config);
+    if definitions.has_scripts() && config.agent.scripts == ScriptChecks::Off {
+        let text = "service files have script checks, which are critical until you set agent.script_checks = \"files\"";
+        warnings.push(Problem::in_section("agent", text.to_owned()));
+    }
+    let mut mistakes: Vec<Problem> = definitions.mistakes.into_iter().map(Problem::in_definitions).collect();
     for (section, error) in [("tls", of_nodes(config)), ("https", of_clients(config))] {
         match error {
             None => {}

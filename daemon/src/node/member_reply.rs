@@ -67,3 +67,25 @@ fn is_expired(error: &(dyn Error + 'static)) -> bool {
         Some(_) | None => error.source().is_some_and(is_expired),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("connect")]
+    struct Outer(#[source] io::Error);
+
+    #[test]
+    fn an_expired_certificate_of_either_side_is_found_among_the_causes() {
+        let table = [
+            (rustls::Error::AlertReceived(AlertDescription::CertificateExpired), true),
+            (rustls::Error::InvalidCertificate(CertificateError::Expired), true),
+            (rustls::Error::AlertReceived(AlertDescription::UnknownCA), false),
+        ];
+        for (cause, expected) in table {
+            let error = Outer(io::Error::other(cause));
+            assert_eq!(is_expired(&error), expected, "{error:?}");
+        }
+    }
+}

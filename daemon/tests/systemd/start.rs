@@ -40,6 +40,20 @@ fn whatever_a_node_writes_is_its_users_alone_also_where_the_shell_would_share_it
 }
 
 #[test]
+fn check_config_warns_of_script_checks_that_are_off() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("db.hcl"), r#"check { name = "db" args = ["/bin/true"] interval = "1s" }"#).unwrap();
+    for (mode, warns) in [("off", true), ("files", false)] {
+        let settings = [format!("agent.services_dir={}", dir.path().display()), format!("agent.script_checks={mode}")];
+        let mut command = konsuld();
+        command.args(["--check-config", "--node-name", "n1", "--set", &settings[0], "--set", &settings[1]]);
+        let output = command.stderr(Stdio::piped()).output().unwrap();
+        let is_named = String::from_utf8_lossy(&output.stderr).contains("agent.script_checks");
+        assert!(output.status.success() && is_named == warns, "{output:?}");
+    }
+}
+
+#[test]
 fn a_closed_pipe_changes_neither_the_work_nor_the_exit_code() {
     let table: [(&[&str], i32); 7] = [
         (&["--print-default-config"], 0),
