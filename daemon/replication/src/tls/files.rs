@@ -146,11 +146,9 @@ fn check_dates(what: &'static str, path: &Path, certificate: &CertificateDer<'_>
 pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let what = "key";
     let bytes = read(what, path)?;
-    let text = String::from_utf8_lossy(&bytes);
-    if ENCRYPTED.iter().any(|mark| text.contains(mark)) {
-        return Err(TlsError::Encrypted { path: path.to_owned() });
-    }
+    let is_encrypted = ENCRYPTED.iter().any(|mark| String::from_utf8_lossy(&bytes).contains(mark));
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|source| match source {
+        _ if is_encrypted => TlsError::Encrypted { path: path.to_owned() },
         pem::Error::NoItemsFound => TlsError::Empty { what, path: path.to_owned(), block: "PRIVATE KEY" },
         source => TlsError::NotPem { what, path: path.to_owned(), source },
     })
