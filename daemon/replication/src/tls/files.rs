@@ -106,7 +106,7 @@ pub(super) fn certificates(what: &'static str, path: &Path) -> Result<Vec<Certif
     Ok(certificates)
 }
 
-/// Returns a warning if the file has a certificate that is skipped. That is no error, because the others may suffice.
+/// Returns a warning if the file has a certificate that is skipped. The node still starts, because the others may suffice.
 pub fn unread_certificate(path: &Path) -> Option<String> {
     let bytes = text_file::read_pem(path).ok()?;
     has_unread(&bytes, CertificateDer::pem_slice_iter(&bytes).count()).then(|| unread_in_words(path))

@@ -109,7 +109,7 @@ fn interrupted(node: &Node, [from, to]: [&Path; 2]) {
     }
 }
 
-/// Each command writes only what its plan shows, or names the other client.
+/// Each command succeeds or names the other client, and a later one completes the change.
 fn on_two_hosts_at_once(runs: [(&Node, &Path); 2]) {
     let [(node, first), (_, second)] = runs;
     for dir in [first, second] {
