@@ -23,7 +23,7 @@ Examples:
 
 Environment:
   KONSUL_HTTP_ADDR, CONSUL_HTTP_ADDR   servers to use without --server, separated by commas
-  KONSUL_CACERT, CONSUL_CACERT         PEM file with the authority to trust for https:// servers [default: those of this host]
+  KONSUL_CACERT, CONSUL_CACERT         PEM file with the CA certificates for https:// servers [default: those of this host]
   KONSUL_HTTP_TOKEN, CONSUL_HTTP_TOKEN   access token; KONSUL_HTTP_TOKEN_FILE names a file with it
   KONSUL_CLIENT_CERT, KONSUL_CLIENT_KEY   client certificate and key; also with the prefix CONSUL_
 

@@ -132,7 +132,7 @@ pub(crate) async fn ask(
 /// Decodes an answer. A missing answer becomes an empty value.
 pub(crate) fn decoded<T: DeserializeOwned + Default>(body: &Body) -> anyhow::Result<T> {
     match body {
-        Some(bytes) => serde_json::from_slice(bytes).context("read the answer of the server"),
+        Some(bytes) => serde_json::from_slice(bytes).context("read the server's response"),
         None => Ok(T::default()),
     }
 }

@@ -13,7 +13,7 @@ pub(crate) struct Global {
     /// unix:///run/konsul/admin.sock if this user may open it, else http://127.0.0.1:8500]
     #[arg(long, global = true, value_name = "URL", value_delimiter = ',', help_heading = "Global options")]
     server: Vec<Server>,
-    /// How long to wait for an answer
+    /// How long to wait for a response
     #[arg(
         long,
         global = true,

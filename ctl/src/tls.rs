@@ -39,7 +39,7 @@ pub(crate) async fn connect(host: &str, stream: TcpStream) -> io::Result<TlsStre
     TlsConnector::from(config).connect(name, stream).await.map_err(|error| {
         let is_unknown = error.to_string().contains("UnknownIssuer");
         let hint =
-            "; export the authority of the cluster with `konsulctl ca export` and name the file in KONSUL_CACERT";
+            "; export the cluster's CA certificate with `konsulctl ca export` and name the file in KONSUL_CACERT";
         if is_unknown { io::Error::new(error.kind(), format!("{error}{hint}")) } else { error }
     })
 }

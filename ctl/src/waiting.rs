@@ -28,7 +28,7 @@ pub(crate) async fn tell(context: &Context) -> Infallible {
                 format!("waiting for a leader, for up to {patience:?}: {}", leaderless::reachable(&status))
             }
             None if pending.is_blocking => continue,
-            None => format!("waiting for the answer to {}, for up to {patience:?}", pending.what),
+            None => format!("waiting for the response to {}, for up to {patience:?}", pending.what),
         };
         context.output.note(&text);
         return std::future::pending().await;

@@ -82,7 +82,7 @@ pub enum FetchError {
         source: hyper::http::Error,
     },
     /// The response is incomplete or too long.
-    #[error("read the answer of {url}")]
+    #[error("read the response from {url}")]
     Read {
         /// The URL.
         url: String,

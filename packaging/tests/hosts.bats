@@ -226,7 +226,7 @@ install_deb() {
   echo "$output"
   [[ $status -eq 6 ]]
   [[ $output == *"the service was restarted, but does not become ready"* ]]
-  [[ $output == *"n$first runs the old program again and is healthy; no other node was changed"* ]]
+  [[ $output == *"n$first runs the old version again and is healthy; no other node was changed"* ]]
   for n in 1 2 3; do
     load_end "$n"
     load_is_whole "$n"

@@ -176,7 +176,7 @@ upgrade() { script rolling-upgrade --backup-age 0 --soak 2 --gate 20 "$@"; }
   record="echo \$NODE >>'$BATS_TEST_TMPDIR/touched'"
   upgrade --gate 5 --upgrade "$record; timeout 10 '$root/scripts/env' --bin '$BATS_TEST_TMPDIR/broken' program \$NODE" \
     --rollback "'$root/scripts/env' --bin '$STAGING_DIR/bin' program \$NODE"
-  says 6 "runs the old program again and is healthy"
+  says 6 "runs the old version again and is healthy"
   [ "$(wc -l <"$BATS_TEST_TMPDIR/touched")" -eq 1 ]
   env_ status
 }
@@ -190,13 +190,13 @@ upgrade() { script rolling-upgrade --backup-age 0 --soak 2 --gate 20 "$@"; }
   step="'$root/scripts/env' --bin '$new' program \$NODE"
   back="'$root/scripts/env' --bin '$STAGING_DIR/bin' program \$NODE"
   upgrade --upgrade "$may && $step" --rollback "$back" --state "$BATS_TEST_TMPDIR/state"
-  says 6 "runs the old program again"
+  says 6 "runs the old version again"
   upgrade --upgrade "$step" --rollback "$back" --state "$BATS_TEST_TMPDIR/state"
   says 3 "another upgrade is in progress"
   touch "$BATS_TEST_TMPDIR/all"
   upgrade --upgrade "$may && $step" --rollback "$back" --state "$BATS_TEST_TMPDIR/state"
-  says 0 "already runs the new program"
-  says 0 "all servers run the new program"
+  says 0 "already runs the new version"
+  says 0 "all servers run the new version"
   [ ! -e "$BATS_TEST_TMPDIR/state" ]
   wait "$load"
   cat "$BATS_TEST_TMPDIR/load"

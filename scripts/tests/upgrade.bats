@@ -60,7 +60,7 @@ upgrade() {
   [ ! -e installed ]
   upgrade
   [ "$status" -eq 0 ]
-  [[ $output == *"all servers run the new program"* ]]
+  [[ $output == *"all servers run the new version"* ]]
   [ "$(cat installed)" = $'n2.invalid 2\nn3.invalid 2\nn1.invalid 2' ]
   cmp n1.invalid.deb konsul_2.deb
 }

@@ -57,7 +57,7 @@ pub(crate) enum ClientError {
     #[error("{} answered {status} to {call}{}", .call.server, detail(.text))]
     Status { call: Call, status: StatusCode, text: String },
     /// The answer does not have the form that the API specifies.
-    #[error("{} sent an unexpected answer to {call}; is that a Konsul server?", .call.server)]
+    #[error("{} sent an unexpected response to {call}; is that a Konsul server?", .call.server)]
     Decode {
         call: Call,
         #[source]
@@ -65,8 +65,8 @@ pub(crate) enum ClientError {
     },
     /// The answer omits entries that the client's token may not read.
     #[error(
-        "{} returned an incomplete answer to {}, because this token may not read everything; set KONSUL_HTTP_TOKEN to a \
-         token with more rights",
+        "{} returned an incomplete response to {}, because this token may not read everything; set KONSUL_HTTP_TOKEN \
+         to a token with more permissions",
         .0.server, .0.path
     )]
     Shortened(Call),

@@ -12,19 +12,19 @@ use konsul_api::ca::{CaAuthority, CaRotation, CaStatus};
 /// `konsulctl ca …`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Ca {
-    /// Show the authority that signs the nodes' certificates, and the members that its replacement waits for
+    /// Show the certificate authority (CA) that signs the nodes' certificates, and the members that its replacement waits for
     #[command(after_help = "Examples:\n  konsulctl ca status\n  konsulctl ca status --json")]
     Status,
-    /// Print the authority's certificates as PEM, for clients that connect by https://
-    #[command(after_help = "While the authority is being replaced, it has two certificates. Clients need both.\n\n\
+    /// Print the CA certificates as PEM, for clients that connect by https://
+    #[command(after_help = "While the CA is being replaced, it has two certificates. Clients need both.\n\n\
                             Examples:\n  konsulctl ca export >konsul-ca.pem\n  \
                             KONSUL_CACERT=konsul-ca.pem konsulctl --server https://n1:8501 kv get app/color\n  \
                             curl --cacert konsul-ca.pem https://n1:8501/v1/status/leader")]
     Export,
-    /// Start to replace the authority; this is complete when every member uses a certificate of the new one
+    /// Start to replace the CA; this is complete when every member uses a certificate from the new one
     #[command(
-        after_help = "Both authorities are trusted until then. Do it after a server was stolen, and some years before the \
-    authority expires.\n\nExamples:\n  konsulctl ca rotate\n  konsulctl ca status"
+        after_help = "Both CAs are trusted until then. Do it after a server was stolen, and some years before the \
+    CA expires.\n\nExamples:\n  konsulctl ca rotate\n  konsulctl ca status"
     )]
     Rotate,
 }
@@ -35,7 +35,7 @@ pub(crate) async fn run(ca: &Ca, context: &Context) -> anyhow::Result<Exit> {
         Ca::Export => export(context).await,
         Ca::Rotate => {
             let begun = |begun: &CaRotation| {
-                format!("the replacement by authority {} has started; see `konsulctl ca status`", begun.number)
+                format!("the replacement by CA {} has started; see `konsulctl ca status`", begun.number)
             };
             context.show(&ApiRequest::post("/v1/cluster/ca/rotate").patient(CHANGE), begun).await
         }
@@ -46,7 +46,7 @@ fn in_words(status: &CaStatus) -> String {
     let row = |a: &CaAuthority| {
         output::row(&[&a.number, &Word(a.stage), &a.not_after, &a.sealing_key, &yes_no(a.can_sign), &a.fingerprint])
     };
-    let columns = ["AUTHORITY", "STAGE", "VALID UNTIL", "SEALING KEY", "CAN SIGN HERE", "FINGERPRINT"];
+    let columns = ["CA", "STAGE", "VALID UNTIL", "SEALING KEY", "CAN SIGN HERE", "FINGERPRINT"];
     let authorities = output::table(&columns, status.authorities.iter().map(row));
     match progress(status) {
         Some(progress) => format!("{authorities}\n\n{progress}"),
@@ -59,7 +59,7 @@ async fn export(context: &Context) -> anyhow::Result<Exit> {
     let certificates: Vec<&str> = status.authorities.iter().map(|authority| authority.certificate.trim_end()).collect();
     if certificates.iter().any(|certificate| certificate.is_empty()) {
         anyhow::bail!(
-            "this server has an older version, which does not return the certificates of the authority: upgrade it, or \
+            "this server has an older version, which does not return the CA certificates: upgrade it, or \
              use another one"
         );
     }
@@ -71,13 +71,14 @@ fn progress(status: &CaStatus) -> Option<String> {
         return None;
     }
     Some(match &status.waiting {
-        None => "The authority is being replaced. The progress is unknown, because the leader could not be reached."
-            .to_owned(),
-        Some(waiting) if waiting.is_empty() => "The authority is being replaced.".to_owned(),
+        None => {
+            "The CA is being replaced. The progress is unknown, because the leader could not be reached.".to_owned()
+        }
+        Some(waiting) if waiting.is_empty() => "The CA is being replaced.".to_owned(),
         Some(waiting) => {
             let each: Vec<String> =
                 waiting.iter().map(|w| format!("  {} (node {}): {}", w.name, w.id, w.why)).collect();
-            format!("The authority is being replaced. The replacement waits for\n{}", each.join("\n"))
+            format!("The CA is being replaced. The replacement waits for\n{}", each.join("\n"))
         }
     })
 }

@@ -185,7 +185,7 @@ fn of_metrics(server: &Server, metrics: &str, now: f64) -> Vec<Finding> {
     let mut findings = vec![judged(
         // A host without a server does not have this metric.
         value(metrics, "konsul_store_read_only", "") != Some(1.0),
-        format!("the disk of {server} has room"),
+        format!("the disk of {server} has enough space"),
         format!("{server} refuses writes, because its disk is full: see runbooks/disk-full.md"),
     )];
     let skew = (value(metrics, "konsul_node_time_seconds", "").unwrap_or_default() - now).abs();

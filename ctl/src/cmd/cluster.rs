@@ -126,7 +126,7 @@ pub(crate) enum Cluster {
         force: Force,
     },
     /// Remove a member permanently, running or not; to join again, it has to start with an empty data directory
-    #[command(after_help = "A host with an agent is removed with its services, checks and sessions.\n\n\
+    #[command(after_help = "An agent is removed with its services, checks and sessions.\n\n\
                       Examples:\n  konsulctl cluster remove n3\n  konsulctl cluster remove 3 --force\n  \
                       konsulctl cluster remove web7")]
     Remove {
@@ -338,7 +338,7 @@ fn head(status: &ClusterStatus, agent: Option<String>) -> String {
     }
     pairs.extend(agent.map(|agent| ("This host", Cell::new(agent))));
     if let Some(own) = &node.certificate {
-        let by = own.authority.map_or_else(|| "from files".to_owned(), |number| format!("of authority {number}"));
+        let by = own.authority.map_or_else(|| "from files".to_owned(), |number| format!("from CA {number}"));
         pairs.push(("Certificate", Cell::new(format!("until {} ({by})", own.not_after))));
     }
     pairs.extend(node.warnings.iter().map(|warning| ("Warning", alarming(warning))));

@@ -44,9 +44,9 @@ pub(crate) enum Command {
     /// Read, write and watch keys
     #[command(subcommand)]
     Kv(kv::Kv),
-    /// Show how the cluster differs from a folder with its configuration
+    /// Show how the cluster differs from the configuration in a directory
     Diff(apply::Diff),
-    /// Give the cluster the configuration that a folder has
+    /// Apply the configuration in a directory to the cluster
     Apply(apply::Apply),
     /// Run a transaction: all operations or none
     Txn(txn::Txn),
@@ -79,10 +79,10 @@ pub(crate) enum Command {
     /// Manage access control: tokens, policies, roles and logins
     #[command(subcommand)]
     Acl(acl::Acl),
-    /// Manage tenants, which issue signed tokens to programs
+    /// Manage tenants, which issue signed tokens to applications
     #[command(subcommand)]
     Tenant(identity::tenant::Tenants),
-    /// Manage the programs that get signed tokens of a tenant
+    /// Manage the applications that get a tenant's signed tokens
     #[command(subcommand)]
     Client(identity::client::Clients),
     /// Show who changed the cluster, from where, and with what result

@@ -42,7 +42,7 @@ pub(crate) struct Ca {
     /// Directory for the files; it is created if it does not exist
     #[arg(long, default_value = ".", value_name = "D")]
     dir: PathBuf,
-    /// Name of the authority
+    /// Name of the CA
     #[arg(long, default_value = "Konsul CA", value_name = "N")]
     name: String,
     /// How long it is valid
@@ -60,10 +60,10 @@ pub(crate) struct Node {
     /// Directory for the files; it is created if it does not exist
     #[arg(long, default_value = ".", value_name = "D")]
     dir: PathBuf,
-    /// Certificate of the authority [default: ca.pem in the directory]
+    /// CA certificate [default: ca.pem in the directory]
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// Key of the authority [default: ca-key.pem beside its certificate]
+    /// CA key [default: ca-key.pem beside its certificate]
     #[arg(long, value_name = "FILE")]
     ca_key: Option<PathBuf>,
     /// Another DNS name or address of the node; may be repeated
@@ -95,8 +95,8 @@ fn run_ca(ca: &Ca, context: &Context) -> anyhow::Result<Exit> {
     let mut params = params(&ca.name, ca.days)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).context("make the authority's key")?;
-    let certificate = params.self_signed(&key).context("sign the authority's certificate")?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).context("create the CA key")?;
+    let certificate = params.self_signed(&key).context("sign the CA certificate")?;
     let files = Files::in_dir(&ca.dir, "ca")?;
     files.write(&certificate.pem(), &key)?;
     context
@@ -131,7 +131,7 @@ fn run_node(node: &Node, context: &Context) -> anyhow::Result<Exit> {
 }
 
 fn issuer(ca: &Path, key: &Path) -> anyhow::Result<Issuer<'static, KeyPair>> {
-    let hint = "create an authority with `konsulctl tls ca`, or specify one with --ca and --ca-key";
+    let hint = "create a CA with `konsulctl tls ca`, or specify one with --ca and --ca-key";
     let read = |path: &Path| text_file(path).with_context(|| format!("read {}; {hint}", path.display()));
     let (ca_pem, key_pem) = (read(ca)?, read(key)?);
     let key_pair = KeyPair::from_pem(&key_pem).with_context(|| format!("{} is not a key", key.display()))?;

@@ -58,7 +58,7 @@ enum Role {
     Voter,
     /// Holds the data, but never votes
     Learner,
-    /// Holds no data: programs on the host use the cluster through its agent
+    /// Holds no data: applications on the host use the cluster through its agent
     Agent,
 }
 

@@ -63,7 +63,7 @@ fn in_words(ways: &Ways, is_open: bool, sudo: &str) -> String {
          From another computer, there are two ways:\n\n\
          1. Through ssh. Run this there, and open {local}\n\n   {ssh}\n\n\
          2. Over HTTPS. {first}Set `https.listen = [\"0.0.0.0:8501\"]` in /etc/konsul/konsul.toml, restart the service,\n   \
-         let the browser trust the authority that this prints, and open {https}\n\n   {sudo}konsulctl ca export"
+         let the browser trust the CA that this prints, and open {https}\n\n   {sudo}konsulctl ca export"
     )
 }
 

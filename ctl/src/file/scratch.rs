@@ -70,7 +70,7 @@ impl Scratch {
 
     fn look(&mut self) -> anyhow::Result<()> {
         self.unseen = 0;
-        let disk = rustix::fs::fstatvfs(&self.file).context("ask for the room of temporary files")?;
+        let disk = rustix::fs::fstatvfs(&self.file).context("read the free space for temporary files")?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         if free < self.reserve {
             bail!(

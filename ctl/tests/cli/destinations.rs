@@ -212,7 +212,7 @@ fn an_undo_does_not_revert_an_older_deletion_instead_of_one_that_was_not_kept() 
     let other = row("2026-01-02T00:00:00.000Z", r#"the keys under "web/": about 13500"#);
     server.with(|s| s.audit = vec![kept, other]);
     let undo = || run(&server, dir.path(), &["kv", "undo", "app/", "--recurse", "--yes"]);
-    assert!(stdout(&undo()).starts_with("put back 2 keys"));
+    assert!(stdout(&undo()).starts_with("restored 2 keys"));
     server.with(|s| s.entries.retain(|key, _| !key.starts_with("app/")));
     server.with(|s| s.audit.push(row("2026-01-03T00:00:00.000Z", r#"the keys under "app/", "x/": about 13500"#)));
     let refused = undo();

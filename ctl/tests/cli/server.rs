@@ -465,7 +465,7 @@ fn authorities(rotating: bool) -> serde_json::Value {
             "not_before": "2026-01-01T00:00:00.000Z", "not_after": "2035-12-30T00:00:00.000Z",
             "sealing_key": format!("{number}a").repeat(8), "can_sign": can_sign})
     };
-    let waiting = serde_json::json!([{"id": 3, "name": "n3", "why": "it does not trust authority 2 yet"}]);
+    let waiting = serde_json::json!([{"id": 3, "name": "n3", "why": "it does not trust CA 2 yet"}]);
     match rotating {
         false => serde_json::json!({"authorities": [authority(1, "active", true)], "rotating": false, "waiting": []}),
         true => serde_json::json!({"authorities": [authority(1, "active", true), authority(2, "next", false)],

@@ -81,5 +81,5 @@ fn a_missing_authority_is_explained() {
     let (server, dir) = (Server::start(), tempfile::tempdir().expect("directory"));
     let output = run(&server, dir.path(), &["tls", "node", "--name", "n1"]);
     assert_code(&output, 1);
-    assert!(stderr(&output).contains("create an authority with `konsulctl tls ca`"), "{}", stderr(&output));
+    assert!(stderr(&output).contains("create a CA with `konsulctl tls ca`"), "{}", stderr(&output));
 }

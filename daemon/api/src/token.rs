@@ -85,7 +85,7 @@ pub enum BadToken {
          that `konsulctl cluster generate-token` printed"
     )]
     NoToken,
-    #[error("the token has the newer version {version}; upgrade this program, or create a token with an older one")]
+    #[error("the token has the newer version {version}; upgrade this binary, or create a token with an older one")]
     Newer { version: String },
     #[error(
         "the token has {found} parts between its dots, not {expected}: it is incomplete, or contains additional text"

@@ -48,7 +48,7 @@ pub enum KeysError {
     Late { url: String },
     #[error("{url} answered with status {status}")]
     Status { url: String, status: u16 },
-    #[error("the answer of {url} cannot be used: {why}")]
+    #[error("the response from {url} cannot be used: {why}")]
     Answer { url: String, why: String },
     /// Another login failed to fetch the keys a moment ago; this is its error.
     #[error("{0}")]

@@ -155,9 +155,9 @@ impl Object<'_> for MethodConfig {
 
     fn members(&mut self, list: &mut Members<'_>) {
         list.member("JWKSURL", &mut self.jwks, "The address at which the issuer publishes its keys.");
-        list.member("JWKSCACert", &mut self.jwks_ca, "The authorities for this address, in PEM.");
+        list.member("JWKSCACert", &mut self.jwks_ca, "The CAs for this address, in PEM.");
         list.member("OIDCDiscoveryURL", &mut self.discovery, "Instead: the address of the issuer's description.");
-        list.member("OIDCDiscoveryCACert", &mut self.discovery_ca, "The authorities for this address, in PEM.");
+        list.member("OIDCDiscoveryCACert", &mut self.discovery_ca, "The CAs for this address, in PEM.");
         list.member("JWTValidationPubKeys", &mut self.keys, "Instead: the keys of the issuer, in PEM.");
         list.member("BoundIssuer", &mut self.issuer, "The required claim `iss`.");
         list.member("BoundAudiences", &mut self.audiences, "The claim `aud` must contain one of these.");

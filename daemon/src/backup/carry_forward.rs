@@ -24,7 +24,7 @@ pub enum ForwardError {
     State(#[from] StateError),
     #[error("read the catalog")]
     Catalog(#[from] DecodeError),
-    #[error("the restored state answers {outcome}; this is a defect of this program")]
+    #[error("the restored state returns {outcome}; this is a bug in Konsul")]
     Unexpected { outcome: String },
 }
 

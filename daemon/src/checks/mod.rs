@@ -102,7 +102,7 @@ pub enum ChecksError {
          clients of the API too, \"all\""
     )]
     Scripts,
-    #[error("AliasNode {node:?} is another host; on a host without a server, an alias can only follow the host itself")]
+    #[error("AliasNode {node:?} is another host; on an agent, an alias can only follow the host itself")]
     OtherHost { node: String },
 }
 

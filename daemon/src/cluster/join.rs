@@ -66,7 +66,7 @@ impl JoinAnswer {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<JoinAnswer, DecodeError> {
-        read(bytes, "answer to a request to join")
+        read(bytes, "response to a request to join")
     }
 }
 

@@ -267,7 +267,7 @@ async fn ask(consensus: &Consensus, leader: &Peer, report: &[u8]) -> Option<Find
         }
     };
     let found = Findings::decode(&answer);
-    found.inspect_err(|error| tracing::debug!(%error, "the leader's answer about agents cannot be read")).ok()
+    found.inspect_err(|error| tracing::debug!(%error, "the leader's response about agents cannot be read")).ok()
 }
 
 /// Decodes the hosts in a report.
@@ -306,9 +306,9 @@ impl Findings {
 
     fn decode(answer: &[u8]) -> Result<Findings, DecodeError> {
         let mut from = Reader::new(answer);
-        from.version("version of an answer about agents", VERSION)?;
+        from.version("version of a response about agents", VERSION)?;
         let [copies, firsts] = [read_processes(&mut from)?, read_processes(&mut from)?];
-        from.end("answer about agents")?;
+        from.end("response about agents")?;
         Ok(Findings { copies: copies.into_iter().collect(), firsts: firsts.into_iter().collect() })
     }
 }

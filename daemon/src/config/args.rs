@@ -99,7 +99,7 @@ pub enum OfflineData {
         file: PathBuf,
     },
     /// Rename the configured node. The cluster learns the name when the node starts. Every member must run this version or a
-    /// newer one, and certificates must come from the cluster's own authority: 0 done, 3 not possible now
+    /// newer one, and certificates must come from the cluster's own CA: 0 done, 3 not possible now
     Rename {
         /// The new name
         name: String,
@@ -141,11 +141,11 @@ pub enum OfflineArchive {
     Verify {
         /// The archive
         file: PathBuf,
-        /// Directory with room for the whole state [default: the directory for temporary files]
+        /// Directory with space for the whole state [default: the directory for temporary files]
         #[arg(long, value_name = "DIR")]
         scratch: Option<PathBuf>,
     },
-    /// Make an archive of an earlier moment, from an older archive and the log behind it: 0 done, 3 that moment is not in them, 4 damaged
+    /// Create an archive of a point in time from an older archive and the log after it: 0 done, 3 they do not cover it, 4 damaged
     Replay {
         /// The older archive
         file: PathBuf,
@@ -155,7 +155,7 @@ pub enum OfflineArchive {
         /// The last log entry
         #[arg(long, value_name = "INDEX", conflicts_with = "to_time_ms")]
         to_index: Option<u64>,
-        /// The last moment, in milliseconds since 1970 [default: all there is]
+        /// The point in time, in milliseconds since 1970 [default: all there is]
         #[arg(long, value_name = "MS")]
         to_time_ms: Option<u64>,
         /// The last log entry that the cluster has applied by now: if the log reaches it, no later one is missing

@@ -26,7 +26,7 @@ pub(crate) struct Attempt {
 impl Attempt {
     pub(crate) fn begin(context: &Context, request: &ApiRequest<'_>, event: &'static str, what: String) -> Attempt {
         let (who, from) = (context.who(request), request.client.to_string());
-        let outcome = Outcome::Unknown("the client disconnected before the answer".to_owned());
+        let outcome = Outcome::Unknown("the client disconnected before the response".to_owned());
         Attempt { audit: context.cluster.audit.clone(), event: Some(Event { event, who, from, what, outcome }) }
     }
 

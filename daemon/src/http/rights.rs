@@ -113,7 +113,7 @@ impl Context {
     /// of the rights that were checked, for [`Context::admit_answer`].
     pub(crate) async fn admit(&self, route: &Route, request: &ApiRequest<'_>) -> Result<Index, ApiError> {
         if route.acl == Acl::AgentHost && request.client.agent().is_none() {
-            return Err(ApiError::forbidden("only a host without a server may send this request"));
+            return Err(ApiError::forbidden("only an agent may send this request"));
         }
         let Some((resource, level)) = right(route.acl) else { return Ok(Index::ZERO) };
         // During an outage, operators must be able to see the condition of the cluster.
@@ -338,7 +338,7 @@ impl Changes {
             tokio::time::timeout(APPLY_MAX, applied).await.unwrap_or(());
             judged = self.judge(&self.consensus.state().view().map_err(ApiError::from)?, &allows);
         }
-        let text = "the rights of clients change repeatedly; nothing was changed, try again".to_owned();
+        let text = "the permissions of clients change repeatedly; nothing was changed, try again".to_owned();
         Err(ApiError::conflict(text).into())
     }
 

@@ -43,7 +43,9 @@ impl Client {
             !text.is_empty() && text.len() <= AUDIENCE_MAX && text.bytes().all(|byte| byte.is_ascii_graphic())
         };
         if self.audiences.is_empty() || self.audiences.len() > AUDIENCES_MAX {
-            return Err(format!("a client has 1 to {AUDIENCES_MAX} audiences: the programs that accept its tokens"));
+            return Err(format!(
+                "a client has 1 to {AUDIENCES_MAX} audiences: the applications that accept its tokens"
+            ));
         }
         if let Some(wrong) = self.audiences.iter().find(|text| !is_audience(text)) {
             return Err(format!("{wrong:?} is not an audience: 1 to {AUDIENCE_MAX} characters without spaces"));

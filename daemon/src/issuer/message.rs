@@ -46,7 +46,7 @@ pub enum GrantError {
     TooMany,
     #[error("too many tokens were requested at the same time; try again in a second")]
     Busy,
-    #[error("no token can be signed at the moment: {0}")]
+    #[error("no token can be signed now: {0}")]
     Unavailable(String),
 }
 
@@ -162,7 +162,7 @@ impl MemberAnswer {
         match self {
             MemberAnswer::Failed { why } => why,
             MemberAnswer::Issued(_) | MemberAnswer::NotIssued(_) | MemberAnswer::Done | MemberAnswer::Time { .. } => {
-                "it sent an unexpected answer".to_owned()
+                "it sent an unexpected response".to_owned()
             }
         }
     }
@@ -173,9 +173,9 @@ impl MemberAnswer {
 
     fn decode(bytes: &[u8]) -> Result<MemberAnswer, DecodeError> {
         let mut from = Reader::new(bytes);
-        from.version("version of an answer about tokens", VERSION)?;
+        from.version("version of a response about tokens", VERSION)?;
         // Later versions may send more.
-        MemberAnswer::get(&mut from, "answer about tokens")
+        MemberAnswer::get(&mut from, "response about tokens")
     }
 }
 

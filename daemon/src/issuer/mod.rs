@@ -60,7 +60,7 @@ pub enum IssuerError {
     Propose(#[from] ProposeError),
     #[error("other clients repeatedly changed the same object; try again")]
     Raced,
-    #[error("no leader is known at the moment; try again")]
+    #[error("no leader is known; try again")]
     NoLeader,
     #[error(transparent)]
     Ask(#[from] AskError),

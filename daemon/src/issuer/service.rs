@@ -12,7 +12,7 @@ impl Issuer {
         if !from.vouched {
             return failed(
                 "the node's certificate does not contain its node id, so it was not issued by the cluster's own \
-                 authority",
+                 CA",
             );
         }
         match request {

@@ -149,10 +149,7 @@ impl Duty {
         self.last_round = now;
         let failed = self.update(now).await.err();
         if let Some(error) = failed.as_ref().filter(|_| failed != self.reported) {
-            tracing::warn!(
-                error,
-                "the hosts with an agent were not all written to the catalog; the leader tries again"
-            );
+            tracing::warn!(error, "not all agents were written to the catalog; the leader tries again");
         }
         self.reported = failed;
     }
@@ -200,7 +197,7 @@ impl Duty {
             tracing::warn!(
                 message_id = events::AGENTS_SILENT,
                 count = plan.silent,
-                "many hosts with an agent fell silent at the same time; no further host turns critical for a minute"
+                "many agents stopped responding at the same time; no further host turns critical for a minute"
             );
         }
         self.many_since = plan.many_since;

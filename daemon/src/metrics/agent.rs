@@ -20,7 +20,7 @@ impl AgentMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> AgentMetrics {
         AgentMetrics {
-            checks: metric(registry, "agent_checks", "Health checks that this host carries out"),
+            checks: metric(registry, "agent_checks", "Health checks that this host runs"),
             runs: series(registry, "agent_check_runs", "Results of health checks on this host; a rise of critical means that services fail", "result", ["passing", "warning", "critical"]),
             late: metric(registry, "agent_checks_late", "Health checks that began more than a second late; a rise means that too many slow checks run at once"),
             wrong_files: metric(registry, "agent_definition_errors", "Mistakes in the files below services.d; their definitions are not in force"),

@@ -28,7 +28,7 @@ impl CatalogMetrics {
         CatalogMetrics {
             nodes: metric(registry, "catalog_nodes", "Hosts in the catalog, members of the cluster included"),
             services: metric(registry, "catalog_services", "Names of services in the catalog"),
-            instances: metric(registry, "catalog_instances", "Instances of services in the catalog; a continuous rise means that a program registers them with new ids each time"),
+            instances: metric(registry, "catalog_instances", "Instances of services in the catalog; a continuous rise means that an application registers them with new ids each time"),
             failing_services: metric(registry, "catalog_failing_services", "Services without a healthy instance, as the leader counts them; other nodes report 0"),
             checks: series(registry, "catalog_checks", "Health checks by status; services with a critical one are not found by DNS", "status", STATUSES),
             counted_at: Arc::default(),

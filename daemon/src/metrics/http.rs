@@ -99,10 +99,10 @@ impl HttpMetrics {
         HttpMetrics {
             catalog: CatalogMetrics::new(registry),
             requests: metric(registry, "http_requests", "Finished requests; a rise of code 5xx means that requests of clients fail"),
-            seconds: registered(registry, Family::new_with_constructor(request_seconds), "http_request_seconds", "Time from request to answer"),
+            seconds: registered(registry, Family::new_with_constructor(request_seconds), "http_request_seconds", "Time from request to response"),
             refused: Refused::of(&metric(registry, "http_refused", "Refused requests and connections, by reason; a rise means that a client sends too much, or is too slow")),
             held: metric(registry, "http_held_requests", "Requests that wait until this restarted node is a member again; if they stay, the node does not reach its cluster"),
-            buffer_bytes: metric(registry, "http_buffer_bytes", "Memory for request bodies and answers; at http.buffer_bytes_max clients get 429"),
+            buffer_bytes: metric(registry, "http_buffer_bytes", "Memory for request bodies and responses; at http.buffer_bytes_max clients get 429"),
             blocking_queries: metric(registry, "blocking_queries", "Blocking queries waiting now"),
             watch_wakeups: metric(registry, "watch_wakeups", "Blocking queries woken by a change"),
         }

@@ -25,7 +25,7 @@ impl IdentityMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> IdentityMetrics {
         IdentityMetrics {
-            not_after: metric(registry, "tls_cert_not_after_timestamp_seconds", "When the certificate of this node and its authorities expire, in seconds since 1970; with less than a third of its life left, a certificate was not renewed"),
+            not_after: metric(registry, "tls_cert_not_after_timestamp_seconds", "When the certificate of this node and its CAs expire, in seconds since 1970; with less than a third of its life left, a certificate was not renewed"),
             renewals: series(registry, "tls_renewals", "Renewals of this node's certificate; if failed keeps rising, the certificate expires and the node is cut off", "result", ["ok", "failed"]),
         }
     }

@@ -33,7 +33,7 @@ impl IssuerMetrics {
     #[rustfmt::skip]
     pub(super) fn new(registry: &mut Registry) -> IssuerMetrics {
         IssuerMetrics {
-            asked: series(registry, "issuer_requests", "Requests for signed tokens by result; a rise of invalid_client means a program with an old secret, or an attacker who guesses", "result", IssuerMetric::ALL.map(IssuerMetric::word)),
+            asked: series(registry, "issuer_requests", "Requests for signed tokens by result; a rise of invalid_client means an application with an old secret, or an attacker who guesses", "result", IssuerMetric::ALL.map(IssuerMetric::word)),
             overdue: metric(registry, "issuer_rotation_overdue_seconds", "On the leader: for how long the rotation of signing keys has been due; it waits while the clocks of the voters differ"),
         }
     }

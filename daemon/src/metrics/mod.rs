@@ -158,7 +158,7 @@ fn register_build_info(registry: &mut Registry, name: &str) {
     let family: Family<TwoLabels, Gauge> = Family::default();
     let git = option_env!("KONSUL_GIT").unwrap_or("unknown");
     family.get_or_create(&[("version", env!("CARGO_PKG_VERSION")), ("git", git)]).set(1);
-    registry.register(name, "Version of the running program; always 1", family);
+    registry.register(name, "Version of the running binary; always 1", family);
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ impl Collector for Process {
         )?;
         gauge(
             "konsul_program_replaced",
-            "1 if another program was installed in place of the running one; if it stays 1, the restart after an upgrade is missing.",
+            "1 if the running binary was replaced on disk; if it stays 1, the restart after an upgrade is missing.",
             program_replaced(),
         )?;
         let stat = fs::read_to_string("/proc/self/stat").ok().and_then(|text| Stat::parse(&text));

@@ -54,7 +54,7 @@ pub(super) async fn founded(
         match authority.stored() {
             Ok(Some(_)) => break,
             Ok(None) => {}
-            Err(error) => tracing::warn!(%error, "cannot read the authority of the cluster"),
+            Err(error) => tracing::warn!(%error, "cannot read the cluster's CA"),
         }
         stop.run_until_cancelled(tokio::time::sleep(LOOK)).await;
     }

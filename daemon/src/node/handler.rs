@@ -216,7 +216,7 @@ impl PeerHandler for Handler {
     fn agent(&self, connection: AgentConnection) {
         // Closing the connection makes its host use another server.
         if let Err(error) = self.agents.try_send(connection) {
-            tracing::debug!(%error, "connection of a host without a server closed");
+            tracing::debug!(%error, "agent connection closed");
         }
     }
 

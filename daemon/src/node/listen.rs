@@ -116,7 +116,7 @@ pub(super) fn advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::AddrNotAvailable => "this host does not have this address",
         io::ErrorKind::PermissionDenied => "ports below 1024 need root, or the capability CAP_NET_BIND_SERVICE",
-        _in_use => "another program, such as Consul, uses this port: stop it, or configure another port for Konsul",
+        _in_use => "another process, such as Consul, uses this port: stop it, or configure another port for Konsul",
     }
 }
 
@@ -188,7 +188,7 @@ fn dns_sockets(config: &DnsConfig, passed: &mut Passed, list: &mut Vec<Listening
                 }
                 // Another program on this host, such as Consul or a second node, may use the default address.
                 Err(error) if config.is_listen_default && error.kind() == io::ErrorKind::AddrInUse => {
-                    tracing::info!(%address, "this node serves no DNS, because another program uses the address; see \
+                    tracing::info!(%address, "this node serves no DNS, because another process uses the address; see \
                                               dns.listen");
                 }
                 Err(source) => return Err(NodeError::Listen { address: *address, source }),

@@ -326,8 +326,8 @@ impl Running {
             reason = self.consensus.failure() => match self.consensus.state().newer() {
                 Some(reason) => {
                     let message_id = events::NEWER_NEEDED;
-                    tracing::error!(message_id, %reason, "this program is too old for its cluster and stops; install the \
-                                                          version of the other nodes");
+                    tracing::error!(message_id, %reason, "this binary is too old for its cluster and stops; install \
+                                                          the version of the other nodes");
                     End::TooOld
                 }
                 None => {

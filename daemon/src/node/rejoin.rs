@@ -45,7 +45,7 @@ enum NotYet {
     NoLeader,
     #[error("read the identity of the cluster")]
     Authority(#[from] AuthorityError),
-    #[error("this node does not know the authority of its cluster")]
+    #[error("this node does not know its cluster's CA")]
     NoAuthority,
     #[error(transparent)]
     Randomness(#[from] NoRandomness),

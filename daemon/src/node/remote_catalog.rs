@@ -93,7 +93,7 @@ enum PollError {
 /// An answer contains no valid rows.
 #[derive(Debug, thiserror::Error)]
 enum RowsError {
-    #[error("the answer has no valid header {name}")]
+    #[error("the response has no valid header {name}")]
     Header { name: &'static str },
     #[error("read the rows of this host")]
     Rows(#[from] DecodeError),

@@ -117,7 +117,7 @@ pub(super) fn backups(reported: &Reported, times: Times) -> Vec<Problem> {
     if reported.saved.is_some_and(|done| done.time_ms > now_ms + DAY_MS) {
         return vec![found(
             "backup",
-            "the last backup has a time in the future; save one with the right time".to_owned(),
+            "the last backup has a time in the future; save one with the correct time".to_owned(),
         )];
     }
     let saved_ms = age_ms(reported.saved);
@@ -274,7 +274,7 @@ pub(super) mod tests {
         assert_eq!(texts(&found(done(1), done(7), 9)), ["no backup was tested for a week"]);
         assert_eq!(texts(&found(done(1), None, 9)), ["no backup was tested for a week"]);
         let ahead = Done { time_ms: NOW_MS + 400 * DAY_MS, index: 1, bytes: 1, took_ms: 1 };
-        let future = "the last backup has a time in the future; save one with the right time";
+        let future = "the last backup has a time in the future; save one with the correct time";
         assert_eq!(texts(&found(Some(ahead), Some(ahead), 9)), [future]);
     }
 

@@ -55,7 +55,7 @@ pub enum StateError {
     #[error("state has format {found}; this version knows format {known}: upgrade this node")]
     Format { found: u64, known: u64 },
     #[error(
-        "the cluster is at version {found}, but this program supports only versions up to {known}: install the version \
+        "the cluster is at version {found}, but this binary supports only versions up to {known}: install the version \
          of the other nodes"
     )]
     Version { found: u32, known: u32 },

@@ -58,7 +58,7 @@ fn an_unknown_command_stops_the_node_before_it_is_applied_and_a_restart_does_not
         let status = node.ended();
         let log = node.log_text();
         assert_eq!(status.code(), Some(TOO_OLD), "{}", tail(&log, 5));
-        assert!(log.contains("this program is too old for its cluster") && log.contains("99"), "{}", tail(&log, 5));
+        assert!(log.contains("this binary is too old for its cluster") && log.contains("99"), "{}", tail(&log, 5));
     }
     // Nothing of the command was applied: the data is unchanged, so a program that knows the command can continue.
     let state = node.state_dir.join("gen-1");

@@ -142,7 +142,7 @@ fn every_key_that_apply_deletes_can_be_restored() {
     fs::remove_file(dir.path().join("kv/more.ndjson")).unwrap();
     let pruned = konsulctl::run(node, &format!("apply {place} --yes --prune=all"));
     let text = String::from_utf8(pruned.stderr).unwrap();
-    assert!(text.contains("changes made, the rest was not") && text.contains("could not put back"), "{text}");
+    assert!(text.contains("changes made, the rest was not") && text.contains("could not restore"), "{text}");
     assert!(count() < 12_001, "{text}");
     while count() < 12_001 {
         ended(node, "kv undo app/ --recurse --yes", 0);

@@ -72,7 +72,7 @@ fn a_second_undo_is_refused_and_a_new_folder_is_restored_whole() {
     put(node, "", "mistake");
     konsulctl::done(node, "kv undo app/color --yes");
     let refusal = konsulctl::failed(node, "kv undo app/color --yes");
-    assert!(refusal.contains("already put back") && refusal.contains("--to"), "{refusal}");
+    assert!(refusal.contains("already restored") && refusal.contains("--to"), "{refusal}");
     assert_eq!(konsulctl::done(node, "kv get app/color"), "blue");
     let undo = changes(node, "")[0]["index"].clone();
     konsulctl::done(node, &format!("kv undo app/color --yes --to {undo}"));
@@ -82,8 +82,8 @@ fn a_second_undo_is_refused_and_a_new_folder_is_restored_whole() {
     names.iter().for_each(|name| drop(konsulctl::done(node, &format!("kv put {name} new"))));
     konsulctl::done(node, "kv delete app/ --recurse");
     let back = konsulctl::done(node, "kv undo app/ --recurse --yes");
-    assert!(back.starts_with("put back 3 keys, deleted by the change of "), "{back}");
-    assert!(konsulctl::failed(node, "kv undo app/ --recurse --yes").contains("nothing was put back"));
+    assert!(back.starts_with("restored 3 keys, deleted by the change of "), "{back}");
+    assert!(konsulctl::failed(node, "kv undo app/ --recurse --yes").contains("nothing was restored"));
 
     konsulctl::done(node, "kv forget app/ --recurse --always");
     let why = konsulctl::failed(node, "kv forget app/size --always=false");

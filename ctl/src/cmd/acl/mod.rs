@@ -37,7 +37,7 @@ pub(crate) enum Acl {
         after_help = "Administration means changing members, join tokens, autopilot and the certificate authority, \
                       reading backups and restoring them. With `hosts`, it needs sudo on a node; this is the default \
                       of clusters that `sudo konsulctl cluster init` has formed. With access control on, a token with \
-                      these rights is sufficient on every node.\n\n\
+                      these permissions is sufficient on every node.\n\n\
                       Examples:\n  sudo konsulctl acl administration hosts"
     )]
     Administration {
@@ -60,8 +60,11 @@ pub(crate) enum Acl {
     Can(Right),
     /// List the tokens that allow an operation
     #[command(
-        after_help = "The list omits administrators of a node, who may do everything, and programs that could log in.\n\n\
-                      Examples:\n  sudo konsulctl acl who key:read app/color\n  sudo konsulctl acl who acl:write"
+        after_help = "The list omits administrators of a node, who may do everything, and applications that could log \
+                      in.\n\n\
+                      Examples:\n  \
+                      sudo konsulctl acl who key:read app/color\n  \
+                      sudo konsulctl acl who acl:write"
     )]
     Who(Right),
     /// Create, list and delete tokens
@@ -76,7 +79,7 @@ pub(crate) enum Acl {
     /// Write, list and delete auth methods, with which clients log in
     #[command(subcommand)]
     Method(object::Methods),
-    /// Write, list and delete binding rules, which grant rights to logins
+    /// Write, list and delete binding rules, which grant permissions to logins
     #[command(subcommand)]
     Rule(object::Rules),
     /// Copy policies, roles and tokens from a Consul cluster
@@ -103,7 +106,7 @@ pub(crate) struct Enable {
     /// Only record what would be refused
     #[arg(long)]
     watch: bool,
-    /// Rights of clients without a token [default: unchanged; the first time discovery]
+    /// Permissions of clients without a token [default: unchanged; the first time discovery]
     #[arg(long, value_enum)]
     anonymous: Option<Anonymous>,
     /// Require the level `list`, and not just `read`, to list keys [default: unchanged; the first time false]
@@ -115,7 +118,7 @@ pub(crate) struct Enable {
 enum Anonymous {
     /// Read hosts and services
     Discovery,
-    /// No rights
+    /// No permissions
     None,
 }
 
@@ -245,7 +248,7 @@ async fn administration(who: Administrators, context: &Context) -> anyhow::Resul
 
 fn administrators(now: &ModeAnswer) -> &'static str {
     match (now.mode, now.administration) {
-        (Mode::On, _) => "clients with these rights",
+        (Mode::On, _) => "clients with these permissions",
         (_, Who::Everyone) => "every client",
         (_, Who::Hosts) => "administrators of a node",
     }
@@ -267,7 +270,7 @@ fn status(now: &ModeAnswer) -> String {
 impl Right {
     /// Returns the kind of rule and the access level.
     fn parts(&self) -> anyhow::Result<(&str, &str)> {
-        let wrong = || usage(format!("{:?} is not a right; write it like key:write or service:read", self.right));
+        let wrong = || usage(format!("{:?} is not a permission; write it like key:write or service:read", self.right));
         self.right.split_once(':').ok_or_else(wrong)
     }
 }

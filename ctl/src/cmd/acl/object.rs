@@ -28,7 +28,7 @@ pub(crate) enum Roles {
     /// Print a role
     #[command(after_help = "Examples:\n  konsulctl acl role show app")]
     Show(Named),
-    /// Delete a role: tokens lose the rights that they have by it
+    /// Delete a role: tokens lose its permissions
     #[command(after_help = "Examples:\n  konsulctl acl role delete app")]
     Delete(Named),
 }
@@ -58,7 +58,7 @@ pub(crate) enum Methods {
 /// `konsulctl acl rule …`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Rules {
-    /// Create or replace a binding rule, which grants rights to logins
+    /// Create or replace a binding rule, which grants permissions to logins
     #[command(after_help = "The file is JSON, as for Consul's binding rules. With an ID it replaces that rule.\n\n\
         Examples:\n  echo '{\"AuthMethod\": \"nomad\", \"BindType\": \"service\", \"BindName\": \"${value.service}\"}' |\n    \
         konsulctl acl rule write -")]

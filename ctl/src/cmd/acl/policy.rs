@@ -21,7 +21,7 @@ pub(crate) enum Policies {
     /// Print the rules of a policy
     #[command(after_help = "Examples:\n  konsulctl acl policy show web")]
     Show(Named),
-    /// Delete a policy: tokens lose the rights that they have by it
+    /// Delete a policy: tokens lose its permissions
     #[command(after_help = "Examples:\n  konsulctl acl policy delete web")]
     Delete(Named),
 }

@@ -28,7 +28,7 @@ pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Ex
     let refusals: Vec<Refusal> = answer.json().await?;
     if forgotten > 0 {
         let text = format!(
-            "{forgotten} more refusals are not in this list: grant the missing rights, and run this command again"
+            "{forgotten} more refusals are not in this list: grant the missing permissions, and run this command again"
         );
         context.output.note(&text);
     }

@@ -34,9 +34,10 @@ pub(crate) enum Tokens {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Only the secret is written to stdout. Give it to the client in a file or as \
                         CONSUL_HTTP_TOKEN.\n\n\
-                        --for grants the rights that a known program needs: patroni:SCOPE, prometheus or vault:PATH, \
-                        as in vault:vault.\n\n\
-                        Examples:\n  konsulctl acl token create --policy app --description \"deploys the app\"\n  \
+                        --for grants the permissions that a known application needs: patroni:SCOPE, prometheus or \
+                        vault:PATH, as in vault:vault.\n\n\
+                        Examples:\n  \
+                        konsulctl acl token create --policy app --description \"deploys the app\"\n  \
                         konsulctl acl token create --service web\n  \
                         konsulctl acl token create --for patroni:pg1 >patroni.token\n  \
                         konsulctl acl token create --management --ttl 8h")]
@@ -50,7 +51,7 @@ pub(crate) struct Create {
     /// Allow the client to provide this service; may be repeated
     #[arg(long, value_name = "SERVICE")]
     service: Vec<String>,
-    /// Allow what this program needs
+    /// Allow what this application needs
     #[arg(long = "for", value_name = "CLIENT")]
     client: Option<String>,
     /// Allow everything
@@ -93,8 +94,8 @@ fn known(client: &str) -> anyhow::Result<(String, String)> {
         ),
         _ => {
             let text = format!(
-                "--for {client}: unknown program; use patroni:SCOPE, prometheus or vault:PATH, with letters, digits, - \
-                 and _"
+                "--for {client}: unknown application; use patroni:SCOPE, prometheus or vault:PATH, with letters, \
+                 digits, - and _"
             );
             return Err(usage(text));
         }

@@ -79,7 +79,7 @@ async fn require(rights: &[Authorization], context: &Context) -> anyhow::Result<
         let answers: Vec<Authorization> = context.client.json(&request).await?;
         if let Some(missing) = answers.iter().find(|answer| !answer.allow) {
             let name = text::shown_name(missing.segment.as_bytes());
-            bail!("the token lacks the right {}:{} {name}", missing.resource, missing.access);
+            bail!("the token lacks the permission {}:{} {name}", missing.resource, missing.access);
         }
     }
     Ok(())

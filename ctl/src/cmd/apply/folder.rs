@@ -72,7 +72,7 @@ struct Found {
 impl Folder {
     pub(super) fn read(dir: &Path) -> anyhow::Result<Self> {
         if !dir.is_dir() {
-            return Err(usage(format!("the folder {} does not exist", dir.display())));
+            return Err(usage(format!("the directory {} does not exist", dir.display())));
         }
         let manifest = read_manifest(dir)?;
         let mut folder = Self::default();
@@ -88,7 +88,7 @@ impl Folder {
             match name.as_str() {
                 "policies" if is_folder => folder.read_rights(&path, "policy", &[".hcl", ".json"])?,
                 "roles" if is_folder => folder.read_rights(&path, "role", &[".json"])?,
-                _ => bail!("{}: only the folders policies and roles belong here", path.display()),
+                _ => bail!("{}: only the directories policies and roles belong here", path.display()),
             }
         }
         Ok(folder)
@@ -137,7 +137,7 @@ impl Folder {
                 with_files.extend(self.read_keys(&path, &format!("{prefix}{name}/"))?);
             } else if name == MANIFEST {
                 // As a key it would protect nothing, and the keys that it ignores would be pruned.
-                bail!("{}: this file belongs beside the folder kv; move it there", path.display());
+                bail!("{}: this file belongs beside the directory kv; move it there", path.display());
             } else if prefix.is_empty() && name == MORE {
                 for (key, value) in read_lines(&path)? {
                     self.add(key, value, &path)?;
@@ -152,7 +152,7 @@ impl Folder {
 
     fn add(&mut self, key: Vec<u8>, value: Value, path: &Path) -> anyhow::Result<()> {
         if self.keys.contains_key(&key) {
-            bail!("{}: the folder has the key {} twice", path.display(), String::from_utf8_lossy(&key));
+            bail!("{}: the directory has the key {} twice", path.display(), String::from_utf8_lossy(&key));
         }
         // Earlier versions wrote the holders of semaphores into the folder.
         if !self.scope.ignores(&key) && !is_for_locking(&key, value.flags) {
@@ -169,7 +169,7 @@ impl Folder {
             };
             let text = file::text_file(&path).with_context(|| format!("read {}", path.display()))?;
             if let Some(other) = self.rights.insert((kind, name.to_owned()), RightsFile { path, text }) {
-                bail!("{}: the folder has the {kind} {name} twice", other.path.display());
+                bail!("{}: the directory has the {kind} {name} twice", other.path.display());
             }
         }
         Ok(())
@@ -182,7 +182,7 @@ impl Folder {
         let mut entries = match read() {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(error).with_context(|| format!("read the folder {}", dir.display())),
+            Err(error) => return Err(error).with_context(|| format!("read the directory {}", dir.display())),
         };
         entries.sort_by_cached_key(fs::DirEntry::file_name);
         let mut found = Vec::new();
@@ -216,7 +216,7 @@ impl Folder {
 
 /// Refuses names like `konsul-apply.toml.txt` and `KV`. They would not be read, and the keys that they protect would be pruned.
 fn check_top_names(dir: &Path, has_manifest: bool) -> anyhow::Result<()> {
-    for entry in fs::read_dir(dir).with_context(|| format!("read the folder {}", dir.display()))? {
+    for entry in fs::read_dir(dir).with_context(|| format!("read the directory {}", dir.display()))? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let meant = match name.to_ascii_lowercase().replace('_', "-") {
@@ -354,7 +354,7 @@ mod tests {
     #[test]
     fn a_manifest_among_the_keys_is_refused() {
         let error = folder_with(&[("kv/konsul-apply.toml", "ignore = ['a']")]).expect_err("misplaced");
-        assert!(error.to_string().contains("belongs beside the folder kv"), "{error:#}");
+        assert!(error.to_string().contains("belongs beside the directory kv"), "{error:#}");
     }
 
     #[test]

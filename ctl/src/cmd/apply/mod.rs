@@ -38,13 +38,17 @@ const STRAYS_MAX: usize = 10;
 /// `konsulctl diff`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The folder has keys as files like kv/app/color, policies like acl/policies/web.hcl, and roles like \
-                  acl/roles/web.json. Its file konsul-apply.toml names the prefixes that it owns, and the keys to ignore.\n\n\
-                  Exit codes: 0 no difference, 1 a difference, 2 a file is invalid or the cluster cannot be read, 10 no leader\n\n\
-                  Examples:\n  konsulctl diff config"
+    after_help = "The directory has keys as files like kv/app/color, policies like acl/policies/web.hcl, and roles \
+                  like acl/roles/web.json. Its file konsul-apply.toml names the prefixes that it owns, and the keys to \
+                  ignore.\n\n\
+                  Exit codes: 0 no difference, 1 a difference, 2 a file is invalid or the cluster cannot be read, 10 \
+                  no leader\n\n\
+                  Examples:\n  \
+                  konsulctl diff config"
 )]
 pub(crate) struct Diff {
-    /// The folder
+    /// Directory with the configuration
+    #[arg(value_name = "DIR")]
     folder: PathBuf,
     /// Do not print the values of keys, for example in the log of a CI job
     #[arg(long)]
@@ -54,24 +58,27 @@ pub(crate) struct Diff {
 /// `konsulctl apply`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Prints the difference, asks, and writes it. A key that another client changes meanwhile is not overwritten: \
-                  the command shows the new difference and asks again.\n\n\
-                  Exit codes: 0 done, also if differences stay that it counts, 1 failed or not confirmed, 2 wrong usage, an invalid file, \
-                  or most keys would be deleted without --prune=all, 3 with --yes: another client changed a key meanwhile, \
-                  10 no leader\n\n\
-                  Examples:\n  konsulctl apply --init app/ config   # begin: write the keys below app/ into the folder\n  \
-                  konsulctl apply config\n  konsulctl apply config --yes --prune"
+    after_help = "Prints the difference, asks, and writes it. A key that another client changes meanwhile is not \
+                  overwritten: the command shows the new difference and asks again.\n\n\
+                  Exit codes: 0 done, also if differences stay that it counts, 1 failed or not confirmed, 2 wrong \
+                  usage, an invalid file, or most keys would be deleted without --prune=all, 3 with --yes: another \
+                  client changed a key meanwhile, 10 no leader\n\n\
+                  Examples:\n  \
+                  konsulctl apply --init app/ config   # begin: write the keys below app/ into the directory\n  \
+                  konsulctl apply config\n  \
+                  konsulctl apply config --yes --prune"
 )]
 pub(crate) struct Apply {
-    /// The folder
+    /// Directory with the configuration
+    #[arg(value_name = "DIR")]
     folder: PathBuf,
-    /// Write the keys with this prefix into the folder, and change nothing in the cluster
+    /// Write the keys with this prefix into the directory, and change nothing in the cluster
     #[arg(long, value_name = "PREFIX", conflicts_with_all = ["prune", "yes", "hide_values"])]
     init: Option<String>,
     /// With --init: leave this key and those below it alone, now and later. `*` stands for any text. May be repeated
     #[arg(long, value_name = "KEY", requires = "init", conflicts_with_all = ["prune", "yes", "hide_values"])]
     ignore: Vec<String>,
-    /// Also delete keys that the folder does not have, below the prefixes that it owns. `all`: even most of them
+    /// Also delete keys that the directory lacks, below the prefixes that it owns. `all`: even most of them
     #[arg(long, value_name = "all", num_args = 0..=1, require_equals = true, default_missing_value = "some")]
     prune: Option<Prune>,
     /// Do not ask for confirmation
@@ -168,7 +175,7 @@ pub(crate) async fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit
     show::left_out(&folder.left_out, context)?;
     let Progress { made, left, .. } = progress;
     let done = serde_json::json!({ "changed": made > 0, "changes": made, "left": left });
-    let same = "the cluster has what the folder has";
+    let same = "the cluster matches the directory";
     context.output.step("apply", &done, || match left {
         0 => same.to_owned(),
         left => format!("{same}, except {} that `konsulctl diff` shows", counted(to_u64(left), "difference")),

@@ -88,7 +88,7 @@ fn wanted_role(name: &str, mut role: Role, folder: &Folder, ids: &HashMap<String
             let found = ids.iter().find(|(_, id)| id.eq_ignore_ascii_case(&link.id));
             link.name.clone_from(found.ok_or_else(|| format!("no policy has the ID {:?}", link.id))?.0);
         } else if !ids.contains_key(&link.name) && !folder.rights.contains_key(&("policy", link.name.clone())) {
-            return Err(format!("neither the folder nor the cluster has the policy {:?}", link.name));
+            return Err(format!("neither the directory nor the cluster has the policy {:?}", link.name));
         }
     }
     let mut seen = HashSet::new();

@@ -60,21 +60,25 @@ fn judged(span: Option<Span>, status: &ClusterStatus, now_ms: u64, remedy: &str)
     match (span, leader) {
         (Some(span), None) if span.last < status.node.applied_index && span.until_ms + LATE_MS < now_ms => {
             let (from, until) = (rfc3339(span.from_ms), rfc3339(span.until_ms));
-            warning(CHECK, format!("every moment from {from} to {until} can be restored, but no later one"), remedy)
+            warning(
+                CHECK,
+                format!("any point in time from {from} to {until} can be restored, but no later one"),
+                remedy,
+            )
         }
         (Some(span), None) => {
             let from = output::with_age(&rfc3339(span.from_ms), now_ms);
-            ok(CHECK, format!("every moment since {from} can be restored"))
+            ok(CHECK, format!("any point in time since {from} can be restored"))
         }
         (Some(span), Some(leader)) => {
             let (from, until) = (rfc3339(span.from_ms), rfc3339(span.until_ms));
             let found =
-                format!("every moment from {from} to {until} can be restored here, later ones on {}", leader.name);
+                format!("any point in time from {from} to {until} can be restored here, later ones on {}", leader.name);
             ok(CHECK, found)
         }
         (None, Some(leader)) => ok(CHECK, format!("{} leads, and keeps the log beside its backups", leader.name)),
         (None, None) => {
-            warning(CHECK, "the log after the newest backup is missing, so later moments may be lost", remedy)
+            warning(CHECK, "the log after the newest backup is missing, so later changes may be lost", remedy)
         }
     }
 }

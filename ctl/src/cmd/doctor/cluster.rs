@@ -170,7 +170,7 @@ fn restarting(service: &Service) -> Option<Finding> {
 fn ended(code: Option<u8>, settings: &Settings) -> Option<Finding> {
     let (found, remedy) = match code? {
         2 => (
-            "the node stopped: its configuration is wrong, or another program has one of its ports",
+            "the node stopped: its configuration is wrong, or another process uses one of its ports",
             "systemctl status konsul names the reason; correct it, then systemctl start konsul".to_owned(),
         ),
         3 => {
@@ -185,7 +185,7 @@ fn ended(code: Option<u8>, settings: &Settings) -> Option<Finding> {
             ("the node stopped: its cluster has removed it, or continued without it", remedy)
         }
         5 => (
-            "the node stopped: its program is too old for its cluster",
+            "the node stopped: its version is too old for its cluster",
             "install the version that the other nodes have, then systemctl start konsul".to_owned(),
         ),
         _ => return None,
@@ -247,7 +247,7 @@ fn add(status: &ClusterStatus, what: &str, count: u64) -> String {
     let how = if takes_tokens {
         format!("{}konsulctl cluster generate-token --uses {count}", server::sudo())
     } else {
-        "add them to cluster.peers, with certificates of the same authority".to_owned()
+        "add them to cluster.peers, with certificates from the same CA".to_owned()
     };
     format!("{what}: {how}")
 }

@@ -27,7 +27,7 @@ const UNFIT: [(u64, &str, &str); 8] = [
     (0xff53_4d42, "cifs", "flushes and locks are not reliable there"),
     (0xfe53_4d42, "smb2", "flushes and locks are not reliable there"),
     (0x0102_1997, "9p", "memory maps are not consistent there"),
-    (0x6573_5546, "fuse", "flushes depend on a program in user space"),
+    (0x6573_5546, "fuse", "flushes depend on a process in user space"),
     (0x794c_7630, "overlayfs", "it is deleted with the container; mount a volume"),
 ];
 
@@ -114,7 +114,7 @@ fn flush(place: &Path) -> Finding {
     let (median, worst) = (took[took.len() / 2], took[took.len() - 1]);
     let ms = |time: Duration| format!("{:.1} ms", time.as_secs_f64() * 1e3);
     let found = format!("a flush takes {}, at most {} ({} measured)", ms(median), ms(worst), took.len());
-    let remedy = "use a local SSD, preferably with power-loss protection, that other programs do not write to heavily";
+    let remedy = "use a local SSD, preferably with power-loss protection, that other processes do not write to heavily";
     if median >= TOO_SLOW {
         problem(CHECK, found, remedy)
     } else if median >= SLOW {

@@ -40,9 +40,9 @@ fn port(key: &'static str, wanted: SocketAddr, listening: &[(SocketAddr, String)
         Some((pid, name)) => problem(
             CHECK,
             format!("{key} {wanted} is in use by {name} (process {pid})"),
-            format!("stop that program, or give {key} another port"),
+            format!("stop that process, or give {key} another port"),
         ),
-        None => unknown(CHECK, format!("{key} {wanted} is in use; only root can see by which program"), AS_ROOT),
+        None => unknown(CHECK, format!("{key} {wanted} is in use; only root can see by which process"), AS_ROOT),
     }
 }
 
@@ -130,7 +130,7 @@ pub(super) async fn services(settings: &Settings) -> Finding {
     let name = format!("{MEMBERS}.service.{}", settings.domain());
     let answer = tokio::time::timeout(RESOLVE, tokio::net::lookup_host((name.as_str(), 0))).await;
     if answer.is_ok_and(|found| found.is_ok_and(|mut addresses| addresses.next().is_some())) {
-        return ok(CHECK, format!("programs on this host find {name}"));
+        return ok(CHECK, format!("applications on this host resolve {name}"));
     }
     if Path::new(FOR_RESOLVED).symlink_metadata().is_ok() {
         let remedy =

@@ -23,7 +23,7 @@ fn judged(condition: &Condition, now_ms: u64) -> Option<Finding> {
     if *waiting > 0 && now_ms.saturating_sub(*since_ms) > WAITING_MS_MAX {
         let since = output::with_age(&rfc3339(*since_ms), now_ms);
         let found = format!("{} not accepted by the receiver since {since}", counted(to_u64(*waiting), "message"));
-        return Some(problem(CHECK, found, "sudo konsulctl notify --test prints the answer of the receiver"));
+        return Some(problem(CHECK, found, "sudo konsulctl notify --test prints the receiver's response"));
     }
     match is_set {
         Err(wrong) => {

@@ -44,7 +44,7 @@ impl Settings {
         match String::from_utf8_lossy(&said.stdout).parse::<Table>() {
             Ok(table) => (Settings { table }, ok(CHECK, "valid")),
             Err(error) => {
-                let found = format!("the answer of {program} to --print-config cannot be read: {error}");
+                let found = format!("the output of {program} --print-config cannot be read: {error}");
                 (nothing, problem(CHECK, found, "install konsuld and konsulctl of the same version"))
             }
         }

@@ -20,8 +20,8 @@ pub(crate) enum Clients {
     Create {
         #[command(flatten)]
         client: Named,
-        /// Program that accepts the tokens (audience); may be repeated. The first one is the default
-        #[arg(long, value_name = "PROGRAM", required = true)]
+        /// Application that accepts the tokens (audience); may be repeated. The first one is the default
+        #[arg(long, value_name = "APP", required = true)]
         audience: Vec<String>,
         /// Scope that the client may request; may be repeated
         #[arg(long, value_name = "SCOPE")]
@@ -40,8 +40,8 @@ pub(crate) enum Clients {
     Set {
         #[command(flatten)]
         client: Named,
-        /// Program that accepts the tokens (audience); may be repeated
-        #[arg(long, value_name = "PROGRAM")]
+        /// Application that accepts the tokens (audience); may be repeated
+        #[arg(long, value_name = "APP")]
         audience: Vec<String>,
         /// Scope that the client may request; may be repeated
         #[arg(long, value_name = "SCOPE")]
@@ -52,7 +52,7 @@ pub(crate) enum Clients {
     },
     /// Create a second secret for a client, and print it once
     #[command(
-        after_help = "Both secrets are valid until the older one is deleted, so that the program can be changed in \
+        after_help = "Both secrets are valid until the older one is deleted, so that the application can be changed in \
                             between.\n\n\
                             Examples:\n  konsulctl client secret web --tenant acme >web.secret\n  \
                             konsulctl client secret web --tenant acme --delete-old"
@@ -141,7 +141,7 @@ async fn create(client: &Named, request: &ClientRequest, context: &Context) -> a
     let tenant = Path::below("/v1/identity/tenant/", &client.of.tenant);
     let Tenant { issuer, .. } = context.client.get(tenant).await?;
     context.output.note(&format!(
-        "This is the secret of {}, which is not shown again. The program gets its tokens at {issuer}/token",
+        "This is the secret of {}, which is not shown again. The application gets its tokens at {issuer}/token",
         client.id
     ));
     Ok(Exit::Done)
@@ -185,7 +185,8 @@ async fn secret(client: &Named, delete_old: bool, context: &Context) -> anyhow::
     let made: Client = context.client.json(&ApiRequest::post(path)).await?;
     context.output.result(&made, || made.secret.clone().unwrap_or_default())?;
     context.output.note(
-        "The older secret is still valid. When the program uses the new one, delete the older one with --delete-old",
+        "The older secret is still valid. When the application uses the new one, delete the older one with \
+         --delete-old",
     );
     Ok(Exit::Done)
 }

@@ -9,9 +9,10 @@ use std::time::Duration;
 pub(crate) enum Tenants {
     /// Create a tenant: an issuer of signed tokens with its own keys
     #[command(
-        after_help = "Programs that accept its tokens must reach the issuer's address, over HTTPS, at any node or through a proxy. The address \
-        is part of every token and does not change.\n\n\
-        Examples:\n  konsulctl tenant create acme --issuer https://id.example.net/t/acme\n  \
+        after_help = "Applications that accept its tokens must reach the issuer's address, over HTTPS, at any node or \
+        through a proxy. The address is part of every token and does not change.\n\n\
+        Examples:\n  \
+        konsulctl tenant create acme --issuer https://id.example.net/t/acme\n  \
         konsulctl tenant create shop --issuer https://login.shop.example   # a host name of its own"
     )]
     Create {
@@ -47,12 +48,14 @@ pub(crate) enum Tenants {
     },
     /// Sign with the next key from now on
     #[command(
-        after_help = "The leader does this every 30 days. Programs that accept the tokens know the next key already, so \
-                      none is refused.\n\n\
-                      With --compromised, all existing tokens become invalid. Programs fetch the new keys when their \
-                      cached keys expire. Until then, they refuse new tokens and accept those that a thief signs with a \
-                      stolen key. Restart the programs to avoid this.\n\n\
-                      Examples:\n  konsulctl tenant rotate acme\n  konsulctl tenant rotate acme --compromised"
+        after_help = "The leader does this every 30 days. Applications that accept the tokens know the next key \
+                      already, so none is refused.\n\n\
+                      With --compromised, all existing tokens become invalid. Applications fetch the new keys when \
+                      their cached keys expire. Until then, they refuse new tokens and accept those that a thief signs \
+                      with a stolen key. Restart the applications to avoid this.\n\n\
+                      Examples:\n  \
+                      konsulctl tenant rotate acme\n  \
+                      konsulctl tenant rotate acme --compromised"
     )]
     Rotate {
         /// Its name
@@ -86,7 +89,8 @@ pub(crate) async fn run(tenants: Tenants, context: &Context) -> anyhow::Result<E
             let tenant: Tenant = context.client.json(&ApiRequest::post(path(&name)).json(&request)?).await?;
             context.output.result(&tenant, || format!("created: {name}"))?;
             context.output.note(&format!(
-                "Programs that accept its tokens need this address: {}\nNext: konsulctl client create CLIENT --tenant {name} --audience PROGRAM",
+                "Applications that accept its tokens need this address: {}\n\
+                 Next: konsulctl client create CLIENT --tenant {name} --audience APP",
                 tenant.issuer
             ));
             Ok(Exit::Done)
@@ -107,8 +111,8 @@ pub(crate) async fn run(tenants: Tenants, context: &Context) -> anyhow::Result<E
             context.show(&ApiRequest::post(at).json(&RotationRequest { compromised })?, shown).await?;
             if compromised {
                 context.output.note(
-                    "Programs with the old keys in their cache refuse new tokens and accept those that a thief signs, \
-                     until they fetch the new keys after 5 minutes to an hour. Restart the important ones.",
+                    "Applications with the old keys in their cache refuse new tokens and accept those that a thief \
+                     signs, until they fetch the new keys after 5 minutes to an hour. Restart the important ones.",
                 );
             }
             Ok(Exit::Done)

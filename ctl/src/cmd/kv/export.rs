@@ -113,7 +113,7 @@ pub(super) async fn run(export: &Export, context: &Context) -> anyhow::Result<Ex
             objects.push(&chunk);
             copy(&mut objects, &mut sink, &mut doubtful, export.format, &bar)?;
         }
-        objects.end().context("the server's answer is incomplete; do not use any part of it")?;
+        objects.end().context("the server's response is incomplete; do not use any part of it")?;
         bar.finish_and_clear();
     } else {
         note_if_unusual(&export.prefix, context);
@@ -143,7 +143,7 @@ fn copy(
 ) -> anyhow::Result<()> {
     loop {
         let is_first = objects.count() == 0;
-        let Some(entry) = objects.next::<Entry<'_>>().context("read the server's answer")? else {
+        let Some(entry) = objects.next::<Entry<'_>>().context("read the server's response")? else {
             break;
         };
         doubtful.extend(entry.text().filter(|key| key.contains(char::REPLACEMENT_CHARACTER)).map(str::to_owned));

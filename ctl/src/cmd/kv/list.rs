@@ -60,14 +60,14 @@ async fn exact(names: Vec<String>, wanted: &Wanted<'_>, context: &Context) -> an
     let mut objects = Objects::default();
     while let Some(chunk) = answer.chunk().await? {
         objects.push(&chunk);
-        while let Some(entry) = objects.next::<Entry<'_>>().context("read the server's answer")? {
-            let name = cut(&entry.name().context("read the server's answer")?, wanted);
+        while let Some(entry) = objects.next::<Entry<'_>>().context("read the server's response")? {
+            let name = cut(&entry.name().context("read the server's response")?, wanted);
             if is_doubtful(&String::from_utf8_lossy(&name)) {
                 all.insert(name);
             }
         }
     }
-    objects.end().context("the server's answer is incomplete")?;
+    objects.end().context("the server's response is incomplete")?;
     all.extend(names.into_iter().filter(|name| !is_doubtful(name)).map(String::into_bytes));
     Ok(all.into_iter().collect())
 }

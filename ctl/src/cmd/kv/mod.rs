@@ -59,7 +59,7 @@ pub(crate) enum Kv {
     Cas(Cas),
     /// Print who changed a key, and its old values
     History(history::ShowHistory),
-    /// Put back the value from before the last change
+    /// Restore the value from before the last change
     Undo(undo::Undo),
     /// Remove old values from the history
     Forget(forget::Forget),
@@ -341,7 +341,7 @@ async fn run_delete_tree(prefix: &Key, delete: &Delete, context: &Context) -> an
     if keys.is_empty() {
         note_if_unusual(prefix, context);
     } else if sent.is_kept {
-        context.output.note(&format!("to put them back, run `konsulctl kv undo '{prefix}' --recurse`"));
+        context.output.note(&format!("to restore them, run `konsulctl kv undo '{prefix}' --recurse`"));
     }
     context
         .output

@@ -35,10 +35,10 @@ pub(crate) struct Undo {
     /// The key; with --recurse a prefix
     #[arg(value_parser = Key::parser())]
     key: Key,
-    /// Put back every key that the last deletion under the prefix removed
+    /// Restore every key that the last deletion under the prefix removed
     #[arg(long)]
     recurse: bool,
-    /// Put back the value from before the change with this index
+    /// Restore the value from before the change with this index
     #[arg(long, value_name = "INDEX", conflicts_with = "recurse")]
     to: Option<u64>,
     /// Do not ask for confirmation
@@ -69,7 +69,7 @@ async fn undo_change(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
     for line in difference(now.as_ref().map(|now| now.value.as_slice()), value) {
         context.output.note(&line);
     }
-    if !is_confirmed(undo, &format!("Put back the value that {key} had before {}?", described(change)), context)? {
+    if !is_confirmed(undo, &format!("Restore the value that {key} had before {}?", described(change)), context)? {
         bail!("{key} was not changed");
     }
     let index = Some(now.map_or(0, |now| now.modify_index));
@@ -91,7 +91,7 @@ fn change_to_undo<'h>(undo: &Undo, now: Option<&KvEntry>, history: &'h History) 
         let found = changes.iter().find(|change| change.index == index);
         return found.with_context(|| format!("{} with the index {index}", no_change(key)));
     }
-    let others = format!("`konsulctl kv history {key}` shows older values, and --to INDEX puts one back");
+    let others = format!("`konsulctl kv history {key}` shows older values, and --to INDEX restores one");
     if now.is_none() && last.kind != ChangeKind::Deleted {
         bail!(
             "{key} does not exist, and its last value was not kept; {others}. If a restore removed the key, \
@@ -100,7 +100,7 @@ fn change_to_undo<'h>(undo: &Undo, now: Option<&KvEntry>, history: &'h History) 
     }
     let before = changes.get(1).and_then(|change| change.old.as_ref());
     if before.is_some_and(|before| has(now, before)) {
-        bail!("{} has already put back an older value of {key}; {others}", described(last));
+        bail!("{} has already restored an older value of {key}; {others}", described(last));
     }
     Ok(last)
 }
@@ -146,23 +146,23 @@ async fn undo_deletion(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
              `konsulctl snapshot get`"
         );
         if undo.yes {
-            bail!("{text}. Without --yes, you can put back the deletion before it");
+            bail!("{text}. Without --yes, you can undo the deletion before it");
         }
         context.output.note(&text);
     }
     let deleted = deleted_with(&last, prefix, context).await?;
     let keys = |count: usize| counted(to_u64(count), "key");
     let count = keys(deleted.len());
-    if !is_confirmed(undo, &format!("Put back {count} under '{prefix}', deleted by {}?", described(&last)), context)? {
+    if !is_confirmed(undo, &format!("Restore {count} under '{prefix}', deleted by {}?", described(&last)), context)? {
         bail!("nothing was changed");
     }
-    let _busy = context.output.busy(format!("putting back {count}"));
+    let _busy = context.output.busy(format!("restoring {count}"));
     let mut written = 0;
     for batch in batches(deleted.iter().map(|change| Ok(creation(change))), WRITTEN_MAX) {
         written += send(batch?, false, context).await?;
     }
     if written == 0 {
-        bail!("nothing was put back, because the keys that were deleted exist again");
+        bail!("nothing was restored, because the keys that were deleted exist again");
     }
     if written < deleted.len() {
         context.output.note(&format!("not changed, because they exist again: {}", keys(deleted.len() - written)));
@@ -171,7 +171,7 @@ async fn undo_deletion(undo: &Undo, context: &Context) -> anyhow::Result<Exit> {
     context.output.result(&serde_json::json!({ "written": written, "more": has_more }), || {
         let more =
             if has_more { ". That client deleted more keys just before: repeat this command for them" } else { "" };
-        format!("put back {}, deleted by {}{more}", keys(written), described(&last))
+        format!("restored {}, deleted by {}{more}", keys(written), described(&last))
     })
 }
 
@@ -214,7 +214,7 @@ async fn last_deletion(prefix: &Key, context: &Context) -> anyhow::Result<Option
         changes = page(prefix, Some((last.index, last.name())), false, context).await?;
     }
     if is_undone {
-        bail!("nothing was put back, because the keys that were deleted exist again");
+        bail!("nothing was restored, because the keys that were deleted exist again");
     }
     Ok(None)
 }

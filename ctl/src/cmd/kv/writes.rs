@@ -81,8 +81,8 @@ impl Reply {
             Reply::Made(_) => Ok(0),
             Reply::Refused { error } => match reason(&error) {
                 Some(why) => bail!(
-                    "`konsulctl kv undo` could not put back the deleted keys: {why}; run this again in some minutes, or delete \
-                     them with `konsulctl kv delete`"
+                    "`konsulctl kv undo` could not restore the deleted keys: {why}; run this again in some minutes, or \
+                     delete them with `konsulctl kv delete`"
                 ),
                 None => bail!(error),
             },

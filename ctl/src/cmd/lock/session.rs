@@ -91,7 +91,7 @@ impl<'c> Session<'c> {
                 }
                 Ok(Err(error)) if error.status() == Some(404) => return "its session has ended".to_owned(),
                 Ok(Err(error)) => error.to_string(),
-                Err(_) => "no answer".to_owned(),
+                Err(_) => "no response".to_owned(),
             };
             if Instant::now() + PAUSE >= lost_at {
                 return format!("its session could not be renewed for {:?}: {failed}", self.ttl);

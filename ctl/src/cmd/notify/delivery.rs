@@ -54,7 +54,7 @@ enum Rejection {
     #[error("{answer}")]
     Busy { answer: String, pause: Duration },
     /// The receiver has taken the message, and does not answer.
-    #[error("the message was sent, but there was no answer within {SEND_MAX:?}")]
+    #[error("the message was sent, but there was no response within {SEND_MAX:?}")]
     Silent,
 }
 

@@ -65,7 +65,7 @@ works again, and one when the cluster has no leader: see `konsul.service(8)`. Th
 Examples:
   sudo konsulctl notify --test")]
 pub(crate) struct Notify {
-    /// Let the service send a test message, and print the answer of the receiver
+    /// Let the service send a test message, and print the receiver's response
     #[arg(long)]
     test: bool,
 }
@@ -125,7 +125,7 @@ pub(crate) async fn run(args: &Notify, context: &Context) -> anyhow::Result<Exit
 
 async fn test(settings: &Settings, context: &Context) -> anyhow::Result<Exit> {
     let found: Result<Problems, _> = context.client.get(PROBLEMS).await;
-    let cluster = found.map_or_else(|_error| "no answer of the cluster".to_owned(), |found| found.cluster.name);
+    let cluster = found.map_or_else(|_error| "no response from the cluster".to_owned(), |found| found.cluster.name);
     // The service knows nothing about a receiver in the environment of this command.
     let of_service = if env::var_os(NOTIFY_TO).is_some() { None } else { test_socket::ask(&cluster, settings).await? };
     let answer = match of_service {

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 /// `konsulctl recover apply`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Apply {
-    /// The answer of `recover plan --json`
+    /// The output of `recover plan --json`
     #[arg(long, value_name = "FILE")]
     plan: PathBuf,
     /// Do not ask for confirmation

@@ -47,7 +47,7 @@ pub(crate) enum Recover {
     )]
     Rejoin(rejoin::Rejoin),
     /// Describe the data of a stopped node
-    #[command(after_help = "Run it on each host that still has data, and copy the answers to one place.\n\n\
+    #[command(after_help = "Run it on each host that still has data, and copy the reports to one host.\n\n\
         Examples:\n  konsulctl recover inspect --json >n1.json\n  konsulctl recover inspect /mnt/old-disk/konsul\n\n\
         Exit codes: 0 the data was read, damaged or not, 1 failed, 2 wrong usage, 3 there is no data of a node, or the node runs")]
     Inspect {
@@ -63,7 +63,7 @@ pub(crate) enum Recover {
         Exit codes: 0 there is a plan, 1 failed, 2 wrong usage, 3 nothing needs to be recovered, 4 all data that is left is damaged"
     )]
     Plan {
-        /// Answers of `recover inspect --json`, or data directories
+        /// Reports of `recover inspect --json`, or data directories
         #[arg(required = true)]
         sources: Vec<PathBuf>,
         #[command(flatten)]

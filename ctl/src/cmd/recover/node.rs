@@ -93,5 +93,5 @@ impl Node {
 pub(super) fn saved<T: DeserializeOwned>(file: &Path, command: &str) -> anyhow::Result<T> {
     let text = text_file(file).with_context(|| format!("read {}", file.display()))?;
     serde_json::from_str(&text)
-        .with_context(|| format!("{} is not an answer of `konsulctl recover {command} --json`", file.display()))
+        .with_context(|| format!("{} is not the output of `konsulctl recover {command} --json`", file.display()))
 }

@@ -23,7 +23,7 @@ use std::path::PathBuf;
 #[derive(Debug, clap::Args)]
 #[command(args_override_self = true)]
 pub(crate) struct Run {
-    /// Data of the nodes on other hosts: answers of `recover inspect --json`, or data directories
+    /// Data of the nodes on other hosts: reports of `recover inspect --json`, or data directories
     #[arg(value_name = "SOURCE")]
     sources: Vec<PathBuf>,
     /// Member that is off and stays off; repeat the option for each one. Lost voters that return without contact to the survivor

@@ -22,7 +22,7 @@ use std::path::Path;
 #[derive(Debug, clap::Args)]
 #[command(args_override_self = true)]
 pub(crate) struct Backup {
-    /// Place of the archives: a directory or `s3://bucket/prefix`
+    /// Backup destination: a directory or `s3://bucket/prefix`
     #[arg(long, value_name = "WHERE", default_value_t = Location::usual())]
     to: Location,
     #[command(flatten)]

@@ -64,7 +64,7 @@ pub(crate) fn answer<T: DeserializeOwned>(command: &mut Command) -> anyhow::Resu
     })?;
     if output.status.success() {
         return serde_json::from_slice(&output.stdout)
-            .with_context(|| format!("{program} sent an unexpected answer; is it the same version?"));
+            .with_context(|| format!("{program} printed unexpected output; is it the same version?"));
     }
     let said = String::from_utf8_lossy(&output.stderr);
     let said = said.trim().trim_start_matches("konsuld: ").to_owned();

@@ -39,7 +39,7 @@ const REPORT_MAX: Duration = Duration::from_secs(15);
 #[derive(Debug, Clone, clap::Args)]
 #[command(args_override_self = true)]
 pub(crate) struct Follow {
-    /// Place of the log and the backups: a directory or `s3://bucket/prefix`
+    /// Destination of the log and the backups: a directory or `s3://bucket/prefix`
     #[arg(long, value_name = "WHERE")]
     to: Location,
     /// For a service on every node: act only while the answering node leads, and report failures to the cluster
@@ -138,7 +138,7 @@ pub(super) async fn run(args: &Follow, context: &Context) -> anyhow::Result<Exit
             kept = follower.keep() => kept,
             // The nodes still have the remaining log.
             () = late, if !args.once => {
-                context.output.warn("the place takes nothing: what is missing there is asked for again after the next start");
+                context.output.warn("the destination accepts no writes: the next start requests what is missing");
                 Ok(())
             }
         }

@@ -35,12 +35,12 @@ struct At {
 /// An earlier state of the cluster.
 #[derive(Debug, clap::Args)]
 struct Past {
-    /// Place of the backups: the directory or bucket of `snapshot save --to` and `snapshot follow`
+    /// Backup destination: the directory or bucket of `snapshot save --to` and `snapshot follow`
     #[arg(value_name = "WHERE")]
     place: Location,
     #[command(flatten)]
     at: At,
-    /// Id of the cluster, if the place contains archives of several [default: the cluster of the answering node]
+    /// Id of the cluster, if the destination contains archives of several [default: the cluster of the answering node]
     #[arg(long, value_name = "ID")]
     of_cluster: Option<String>,
     /// The epoch to follow, if the cluster has continued separately on two sides

@@ -56,7 +56,7 @@ impl Position {
             return Ok(Next::Nothing);
         };
         let facts: SegmentFacts =
-            serde_json::from_str(&told).context("the answer names a segment in an unknown form")?;
+            serde_json::from_str(&told).context("the response names a segment in an unknown form")?;
         let mut file = Scratch::create()?;
         while let Some(chunk) = answer.chunk().await? {
             file.write(&chunk)?;

@@ -227,7 +227,7 @@ pub(super) async fn make_room(place: &Location, bytes: u64, old_log: OldLog, out
         RESERVE_BYTES / MIB
     );
     let remedy = match old_log {
-        OldLog::Removable => "free space there, or name another place in KONSUL_BACKUP_TO".to_owned(),
+        OldLog::Removable => "free space there, or name another destination in KONSUL_BACKUP_TO".to_owned(),
         OldLog::Kept => format!(
             "the log there has no bounds, so none of it is removed. Free space, or set bounds in /etc/konsul/backup.conf, for example \
              {ARCHIVE_KEEP}=--keep-days 30 --keep-mib 4096, and run: systemctl restart konsul-archive"

@@ -112,8 +112,8 @@ pub(crate) enum Snapshot {
     /// Copy the log to the backups continuously, so that the loss of all hosts costs only the last seconds
     #[command(
         after_help = "konsul-archive.service runs this command on every node, and only the leader copies its log. \
-                      While it runs, `snapshot restore --to-time`, `snapshot get` and `snapshot diff` can use every \
-                      moment since the oldest archive.\n\n\
+                      While it runs, `snapshot restore --to-time`, `snapshot get` and `snapshot diff` can use any \
+                      point in time since the oldest archive.\n\n\
                       Examples:\n  konsulctl snapshot follow --to /var/lib/konsul-backup\n  \
                       konsulctl snapshot follow --to s3://backups/konsul --every 1s"
     )]
@@ -162,7 +162,7 @@ pub(crate) enum Snapshot {
     /// List the files that `snapshot save --to` wrote
     #[command(after_help = "Examples:\n  konsulctl snapshot list\n  konsulctl snapshot list s3://backups/konsul")]
     List {
-        /// Place of the archives
+        /// Backup destination
         #[arg(value_name = "WHERE", default_value_t = Location::usual())]
         place: Location,
     },

@@ -34,7 +34,7 @@ pub(crate) struct Moment {
     /// The state after this log entry
     #[arg(long, value_name = "INDEX", alias = "at-index")]
     pub(super) to_index: Option<u64>,
-    /// Id of the cluster, if the place contains archives of several [default: the cluster of the answering node]
+    /// Id of the cluster, if the destination contains archives of several [default: the cluster of the answering node]
     #[arg(long, value_name = "ID")]
     pub(super) of_cluster: Option<String>,
     /// The epoch to follow, if the cluster has continued separately on two sides

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 /// `konsulctl snapshot prune`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Prune {
-    /// Place of the archives
+    /// Backup destination
     #[arg(value_name = "WHERE")]
     place: Location,
     #[command(flatten)]

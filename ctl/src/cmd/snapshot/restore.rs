@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 /// `konsulctl snapshot restore`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Restore {
-    /// A file written by `snapshot save`, or the place of the backups, whose newest state is restored, or that of --to-time or --to-index
+    /// A file written by `snapshot save`, or a backup destination, whose newest state is restored, or that of --to-time or --to-index
     #[arg(value_name = "FILE|WHERE")]
     file: Location,
     #[command(flatten)]

@@ -25,7 +25,7 @@ pub(crate) struct Rollback {
     /// Id of the cluster to replace, as `konsulctl cluster status` prints it, to confirm that it is the right one
     #[arg(long, visible_alias = "yes-i-am", value_name = "ID", required_unless_present = "dry_run")]
     cluster: Option<String>,
-    /// Place of the archives: a directory or `s3://bucket/prefix`
+    /// Backup destination: a directory or `s3://bucket/prefix`
     #[arg(long, value_name = "WHERE", default_value_t = Location::usual())]
     from: Location,
     #[command(flatten)]

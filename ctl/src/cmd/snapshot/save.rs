@@ -40,7 +40,7 @@ pub(crate) struct Save {
     /// The file, which only its owner can read; - is standard output
     #[arg(required_unless_present = "to", conflicts_with = "to")]
     file: Option<PathBuf>,
-    /// Save it under a generated name, with cluster, epoch, index and time, in this place: a directory or `s3://bucket/prefix`
+    /// Save it under a generated name, with cluster, epoch, index and time, at this destination: a directory or `s3://bucket/prefix`
     #[arg(long, value_name = "WHERE")]
     to: Option<Location>,
     /// For a timer on every node: save only if the answering node leads
@@ -172,9 +172,9 @@ async fn attempt(save: &Save, context: &Context) -> anyhow::Result<Outcome<Saved
     let answer = answer.map_err(|error| leaderless(error, remedy))?;
     let told = answer
         .header(ARCHIVE)
-        .context("the answer does not describe an archive; is this a Konsul server of the same version?")?;
+        .context("the response does not describe an archive; is this a Konsul server of the same version?")?;
     let facts: ArchiveFacts =
-        serde_json::from_str(told).context("the answer describes an archive in an unknown form")?;
+        serde_json::from_str(told).context("the response describes an archive in an unknown form")?;
     let old_log = save.old_log.or_else(|| save.scheduled.then(OldLog::of_services));
     if let (Some(old_log), Some(place)) = (old_log, &save.to) {
         log_retention::make_room(place, facts.bytes, old_log, context.output).await?;
@@ -186,7 +186,7 @@ async fn attempt(save: &Save, context: &Context) -> anyhow::Result<Outcome<Saved
             let name = if save.is_before_rollback { backup_location::before_rollback(&name) } else { name };
             Draft::of_shelf(place, name, context.output).await?
         }
-        (None, None) => return Err(usage("specify a FILE, or a place with --to")),
+        (None, None) => return Err(usage("specify a FILE, or a destination with --to")),
     };
     // No key is needed to test an encrypted archive: a temporary file without a name gets the same bytes as `age`.
     let mut plain = (encrypted && save.verify).then(Scratch::create).transpose()?;
@@ -230,8 +230,9 @@ async fn container(save: &Save, file: &Path, context: &Context) -> anyhow::Resul
         draft.write(&chunk)?;
     }
     bar.finish_and_clear();
-    let saved = consul::verify(&draft.readable()?)
-        .map_err(|error| anyhow::anyhow!("the server's answer is not a valid archive; nothing was saved: {error:#}"))?;
+    let saved = consul::verify(&draft.readable()?).map_err(|error| {
+        anyhow::anyhow!("the server's response is not a valid archive; nothing was saved: {error:#}")
+    })?;
     let is_stdout = draft.is_stdout();
     draft.finish().await?;
     let (kind, took_ms) = (BackupKind::Saved, millis(began.elapsed()));

@@ -23,7 +23,7 @@ pub(crate) struct Verify {
     /// A file written by `snapshot save`, or its address in a bucket
     #[arg(required_unless_present = "newest", conflicts_with = "newest")]
     pub(super) file: Option<Location>,
-    /// Verify the newest archive in this place
+    /// Verify the newest archive at this destination
     #[arg(long, value_name = "WHERE", requires = "scheduled")]
     pub(super) newest: Option<Location>,
     /// For a timer on every node: verify only on the node that has the last reported backup, or on the leader for a bucket

@@ -32,11 +32,11 @@ pub(crate) struct Programs {
     /// The .deb of the current version, for a rollback
     #[arg(long, value_name = "FILE", requires = "package")]
     old_package: Option<PathBuf>,
-    /// Instead of packages: a shell command that installs and starts the new program on one node; $NODE is the name of the node, $HOST its
+    /// Instead of packages: a shell command that installs and starts the new version on one node; $NODE is the name of the node, $HOST its
     /// host
     #[arg(long, value_name = "COMMAND", requires = "rollback")]
     upgrade: Option<String>,
-    /// Shell command that installs and starts the old program on one node
+    /// Shell command that installs and starts the old version on one node
     #[arg(long, value_name = "COMMAND", requires = "upgrade")]
     rollback: Option<String>,
 }
@@ -73,7 +73,7 @@ impl Change {
                 Ok(Self::Commands { upgrade, rollback })
             }
             Programs { .. } => {
-                let text = "specify the new and the old program with --package and --old-package, or with --upgrade \
+                let text = "specify the new and the old version with --package and --old-package, or with --upgrade \
                             and --rollback";
                 Err(usage(text))
             }
@@ -111,12 +111,12 @@ impl Change {
         match hosts::status(command).await?.code() {
             Some(0) => Ok(()),
             Some(RUNS_OTHER) => {
-                anyhow::bail!("the old program is still running after the installation; see the output above")
+                anyhow::bail!("the old version is still running after the installation; see the output above")
             }
             Some(RUNS_NOT) => {
-                anyhow::bail!("the installed program does not become ready; see `journalctl --unit konsul` on the host")
+                anyhow::bail!("the installed version does not become ready; see `journalctl --unit konsul` on the host")
             }
-            Some(_) | None => anyhow::bail!("the program could not be installed"),
+            Some(_) | None => anyhow::bail!("the installation failed"),
         }
     }
 }

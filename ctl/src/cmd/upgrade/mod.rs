@@ -26,10 +26,10 @@ pub(crate) enum Upgrade {
     /// Show the version of every server and agent, and what finalizing the upgrade would enable
     #[command(after_help = "Examples:\n  konsulctl upgrade status\n  konsulctl upgrade status --json")]
     Status,
-    /// Raise the cluster version to the newest that all members support; older programs cannot run afterwards
+    /// Raise the cluster version to the newest that all members support; older binaries cannot run afterwards
     #[command(
         after_help = "Refused while a member is too old, or does not answer. Until the upgrade is finalized, every \
-                      node can return to its previous program.\n\n\
+                      node can return to its previous version.\n\n\
                       Examples:\n  konsulctl upgrade finalize"
     )]
     Finalize,
@@ -37,19 +37,19 @@ pub(crate) enum Upgrade {
     #[command(
         after_help = "The command begins with a follower, which it watches for the longest time, and ends with the \
                       leader, after a transfer of leadership. It continues with the next node only if the upgraded one \
-                      is ready, has caught up and holds the same state as the others. A node that is not healthy gets \
-                      its old program back, and no other node is changed. After an interruption, the same command \
+                      is ready, has caught up and holds the same state as the others. A node that is not healthy is \
+                      rolled back, and no other node is changed. After an interruption, the same command \
                       continues the upgrade. It names the agents and their versions, but does not upgrade them.\n\n\
                       The upgrade is not finalized: until `konsulctl upgrade finalize`, every node can return to the \
-                      old program.\n\n\
+                      old version.\n\n\
                       Examples:\n  \
                       konsulctl upgrade run --dry-run --via n1.example.net --user admin --package \
                       konsul_0.3.0-1_amd64.deb --old-package konsul_0.2.0-1_amd64.deb\n  \
                       konsulctl upgrade run --upgrade 'ssh $HOST sudo dnf -y upgrade /srv/konsul-0.3.0-1.x86_64.rpm' \
                       --rollback 'ssh $HOST sudo dnf -y downgrade /srv/konsul-0.2.0-1.x86_64.rpm'\n\n\
-                      Exit codes: 0 every server runs the new program, 1 failed before a node was changed, 2 wrong \
+                      Exit codes: 0 every server runs the new version, 1 failed before a node was changed, 2 wrong \
                       usage, 3 a precondition is not met: no node was changed, 6 a node was not healthy with the new \
-                      program and runs the old one again, 7 that node is not healthy with the old program either: see \
+                      version and runs the old one again, 7 that node is not healthy with the old version either: see \
                       runbooks/rolling-upgrade.md, 10 no leader, 130 interrupted"
     )]
     Run(Box<run::Run>),
@@ -92,7 +92,7 @@ fn head(status: &UpgradeStatus) -> String {
     pairs.push(("To finalize", format!("version {}", status.newest)));
     pairs.extend(status.brings.iter().map(|what| ("Brings", what.clone())));
     match status.blocked.as_slice() {
-        [] => pairs.push(("Next", "konsulctl upgrade finalize; older programs cannot run afterwards".to_owned())),
+        [] => pairs.push(("Next", "konsulctl upgrade finalize; older binaries cannot run afterwards".to_owned())),
         blocked => pairs.extend(blocked.iter().map(|why| ("Blocked", why.clone()))),
     }
     output::fields(&pairs)
@@ -115,6 +115,6 @@ fn finalized(FinalizeAnswer { from, to }: &FinalizeAnswer) -> String {
     if from == to {
         format!("The cluster is at version {to} already: nothing to finalize.")
     } else {
-        format!("The cluster is now at version {to}, after {from}. Older programs can no longer run.")
+        format!("The cluster is now at version {to}, after {from}. Older binaries can no longer run.")
     }
 }

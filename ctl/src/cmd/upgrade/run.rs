@@ -40,7 +40,7 @@ pub(crate) struct Run {
     via: Option<String>,
     #[command(flatten)]
     login: Login,
-    /// How long the first node is watched with its new program; the others are watched for a quarter of this time
+    /// How long the first node is watched with its new version; the others are watched for a quarter of this time
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = duration::parse_seconds)]
     soak: Duration,
     /// How long a node may take to become healthy
@@ -136,8 +136,8 @@ impl<'a> Upgrade<'a> {
         }
         self.progress.remove()?;
         self.show_agents().await?;
-        let text = "all servers run the new program. To complete the upgrade, run konsulctl upgrade finalize. Older \
-                    programs cannot run afterwards";
+        let text = "all servers run the new version. To complete the upgrade, run konsulctl upgrade finalize. Older \
+                    binaries cannot run afterwards";
         self.context.output.step("upgraded", &self.turns, || text.to_owned())?;
         Ok(Exit::Done)
     }
@@ -150,7 +150,7 @@ impl<'a> Upgrade<'a> {
         }
         for NodeUpgrade { node: Node { name, host, .. }, soak_s, done } in &self.turns {
             match (done, dry_run) {
-                (true, _) => output.line(format!("{name} already runs the new program"))?,
+                (true, _) => output.line(format!("{name} already runs the new version"))?,
                 (false, true) => output.line(format!("would upgrade {name} ({host}) and watch it for {soak_s} s"))?,
                 (false, false) => output.note(&format!("Plan: upgrade {name} ({host}) and watch it for {soak_s} s")),
             }
@@ -184,10 +184,10 @@ impl<'a> Upgrade<'a> {
             Err(why) => why,
         };
         let name = &node.name;
-        self.context.output.error(&format!("{name}: {why:#}; it gets the old program back"));
+        self.context.output.error(&format!("{name}: {why:#}; rolling it back"));
         if let Err(why) = self.put(Program::Old, node, Duration::ZERO).await {
             let text = format!(
-                "{name} is not healthy with the old program either ({why:#}); do not change another node, and see \
+                "{name} is not healthy with the old version either ({why:#}); do not change another node, and see \
                  runbooks/rolling-upgrade.md"
             );
             return Err(Stopped::because(Exit::Partial, text));
@@ -196,7 +196,7 @@ impl<'a> Upgrade<'a> {
             self.progress.remove()?;
         }
         let text = format!(
-            "{name} runs the old program again and is healthy; no other node was changed. Find the cause before you \
+            "{name} runs the old version again and is healthy; no other node was changed. Find the cause before you \
              start again"
         );
         Err(Stopped::because(Exit::RolledBack, text))
@@ -210,7 +210,7 @@ impl<'a> Upgrade<'a> {
             );
             self.context.output.error(&text);
         }
-        self.say("done", node, "runs the new program and is healthy")
+        self.say("done", node, "runs the new version and is healthy")
     }
 
     /// Transfers leadership to another node if this one is the leader.
@@ -251,7 +251,7 @@ impl<'a> Upgrade<'a> {
     fn given_up(&self, text: String) -> anyhow::Error {
         if self.progress.has_done() {
             let text =
-                format!("{text}; some nodes run the new program: solve the problem, then run this command again");
+                format!("{text}; some nodes run the new version: solve the problem, then run this command again");
             return Stopped::because(Exit::Partial, text);
         }
         anyhow::Error::msg(text)

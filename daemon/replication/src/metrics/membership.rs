@@ -20,7 +20,7 @@ impl MembershipMetrics {
     pub fn new(registry: &mut Registry) -> MembershipMetrics {
         MembershipMetrics {
             version: metric(registry, "cluster_version", "Cluster version that this node has applied; below konsul_program_cluster_version on all nodes, an upgrade is not finalized"),
-            version_of_program: metric(registry, "program_cluster_version", "Newest cluster version that this program supports; above konsul_cluster_version on all nodes, run konsulctl upgrade finalize"),
+            version_of_program: metric(registry, "program_cluster_version", "Newest cluster version that this binary supports; above konsul_cluster_version on all nodes, run konsulctl upgrade finalize"),
             join_tokens: metric(registry, "join_tokens", "Tokens that can still be used to join; revoke those that are not needed"),
         }
     }

@@ -192,7 +192,7 @@ impl RaftMetrics {
             apply_errors: series(registry, "raft_apply_errors", "Proposals that were not applied, by reason; timeout means the outcome is unknown", "reason", ProposalFailure::ALL.map(ProposalFailure::word)),
             group_commands: registered(registry, group_sizes(), "raft_group_commands", "Commands of this node's clients in one log entry; it rises with the number of simultaneous writers"),
             fsm_pending: metric(registry, "raft_fsm_pending", "Committed entries not yet applied; a rise means applying is the bottleneck"),
-            inflight_bytes: metric(registry, "raft_inflight_bytes", "Bytes of writes without an answer yet; at raft.inflight_bytes_max writes get 429"),
+            inflight_bytes: metric(registry, "raft_inflight_bytes", "Bytes of writes without a response yet; at raft.inflight_bytes_max writes get 429"),
         };
         raft.set_role(RoleMetric::Recovering);
         raft

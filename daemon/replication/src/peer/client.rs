@@ -101,7 +101,7 @@ impl PeerClient {
     }
 
     fn decoded<T>(&self, answer: Result<T, DecodeError>) -> Result<T, RpcError> {
-        answer.map_err(|error| unreachable_node(self.node_id, &format!("its answer is malformed: {error}")))
+        answer.map_err(|error| unreachable_node(self.node_id, &format!("its response is malformed: {error}")))
     }
 
     /// Sends a request over the vote connection. It outlives this client, because openraft creates a new client for each vote.

@@ -46,7 +46,7 @@ pub enum EnrolError {
         #[source]
         source: io::Error,
     },
-    #[error("receive the answer of {address}")]
+    #[error("receive the response from {address}")]
     Receive {
         address: SocketAddr,
         #[source]

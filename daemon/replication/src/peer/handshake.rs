@@ -110,7 +110,7 @@ pub enum ConnectError {
         #[source]
         source: io::Error,
     },
-    #[error("no answer from {address} within {} ms; is the host up and port {} open?", CONNECT_TIMEOUT.as_millis(), .address.port())]
+    #[error("no response from {address} within {} ms; is the host up and port {} open?", CONNECT_TIMEOUT.as_millis(), .address.port())]
     ConnectTimedOut { address: SocketAddr },
     #[error("TLS with {address}")]
     Tls {

@@ -68,15 +68,15 @@ pub(super) enum LinkError {
     Stopped(String),
     #[error("send the request")]
     Send(#[source] io::Error),
-    #[error("receive the answer")]
+    #[error("receive the response")]
     Receive(#[source] FrameError),
-    #[error("no answer after {waited_ms} ms")]
+    #[error("no response after {waited_ms} ms")]
     TimedOut { waited_ms: u128 },
     #[error("the request does not fit a frame")]
     TooLong(#[source] frame::TooLong),
     #[error("the peer failed: {0}")]
     Failed(String),
-    #[error("the peer sent the unexpected answer {0}")]
+    #[error("the peer sent the unexpected response {0}")]
     OutOfTurn(String),
 }
 

@@ -69,7 +69,7 @@ pub enum NotSentReason {
 pub enum LostReason {
     #[error("{0}")]
     Broken(String),
-    #[error("no answer within {waited_ms} ms")]
+    #[error("no response within {waited_ms} ms")]
     TimedOut { waited_ms: u128 },
     #[error("the peer failed: {0}")]
     Failed(String),
@@ -116,7 +116,7 @@ impl Pending {
 /// Sends the result to the caller. If the caller has given up, the result is dropped.
 fn reply_to(reply: Reply, answer: Result<Bytes, Failure>) {
     if reply.send(answer).is_err() {
-        debug!("an answer arrived after its timeout");
+        debug!("a response arrived after its timeout");
     }
 }
 

@@ -85,7 +85,7 @@ enum ConnectionError {
     Handshake(#[source] HandshakeError),
     #[error("receive a request")]
     Receive(#[source] FrameError),
-    #[error("send an answer")]
+    #[error("send a response")]
     Send(#[source] io::Error),
     #[error("{found:?} on a connection for {purpose:?}")]
     WrongKind { found: Kind, purpose: Purpose },
@@ -286,8 +286,7 @@ impl<H: PeerHandler> Connection<H> {
             if place.is_some() { Ok(()) } else { Err("too many simultaneous requests to join") }
         };
         let takes_agent = || {
-            let handshake =
-                self.agents.enter(from).ok_or("too many simultaneous handshakes of hosts without a server")?;
+            let handshake = self.agents.enter(from).ok_or("too many simultaneous handshakes from agents")?;
             *taken = Taken { slot: None, handshake };
             Ok(self.handler.agent_runtime())
         };

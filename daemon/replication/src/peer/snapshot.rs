@@ -54,13 +54,13 @@ pub(super) enum SendError {
     Short { path: PathBuf, missing: u64 },
     #[error("send the snapshot")]
     Send(#[source] io::Error),
-    #[error("receive the answer")]
+    #[error("receive the response")]
     Receive(#[source] FrameError),
     #[error("the peer made no progress for {} s", stall_max.as_secs_f32())]
     Stalled { stall_max: Duration },
     #[error("the peer refused the snapshot: {0}")]
     Refused(String),
-    #[error("the peer's answer is malformed")]
+    #[error("the peer's response is malformed")]
     Malformed(#[source] DecodeError),
     #[error("the peer sent {0} in a snapshot transfer")]
     Unexpected(String),
@@ -254,7 +254,7 @@ pub(super) enum ReceiveError {
     WrongDigest,
     #[error("install the snapshot: {0}")]
     Install(String),
-    #[error("send the answer")]
+    #[error("send the response")]
     Send(#[source] io::Error),
 }
 

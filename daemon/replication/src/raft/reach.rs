@@ -36,7 +36,7 @@ fn why_unreached(error: &CallError) -> String {
     match error {
         CallError::NotSent { reason: NotSentReason::TimedOut { .. }, .. }
         | CallError::Lost { reason: LostReason::TimedOut { .. }, .. } => {
-            format!("no answer within {} ms", REACH.as_millis())
+            format!("no response within {} ms", REACH.as_millis())
         }
         CallError::NotSent { .. } | CallError::Lost { .. } => {
             let text = innermost(error);

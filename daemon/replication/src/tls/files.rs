@@ -57,7 +57,7 @@ pub enum TlsError {
     #[error("certificate {path} belongs to node {found}, but this node is {expected}; use this node's own certificate")]
     OtherNode { path: PathBuf, found: String, expected: String },
     #[error(
-        "certificate {cert} is not signed by an authority in {ca}, or not valid for servers; add its authority to that \
+        "certificate {cert} is not signed by a CA in {ca}, or not valid for servers; add its CA to that \
          file"
     )]
     NotSigned { cert: PathBuf, ca: PathBuf, source: rustls::Error },
@@ -65,9 +65,9 @@ pub enum TlsError {
     KeyMismatch { key: PathBuf, cert: PathBuf },
     #[error("use certificate {cert} with key {key}")]
     Unusable { cert: PathBuf, key: PathBuf, source: rustls::Error },
-    #[error("use the authorities in {path}")]
+    #[error("use the CAs in {path}")]
     Authority { path: PathBuf, source: rustls::Error },
-    #[error("verify clients against the authorities in {path}")]
+    #[error("verify clients against the CAs in {path}")]
     ClientVerifier { path: PathBuf, source: VerifierBuilderError },
     #[error("use TLS {min_version:?} and newer")]
     Version { min_version: TlsVersion, source: rustls::Error },

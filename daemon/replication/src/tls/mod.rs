@@ -267,7 +267,9 @@ impl Tls {
             return Ok(Accepted::Joiner { stream, exporter });
         }
         let Some(ends) = &loaded.member else {
-            return Err(io::Error::other("this node has no certificate yet, so it only accepts answers about joining"));
+            return Err(io::Error::other(
+                "this node has no certificate yet, so it only accepts responses about joining",
+            ));
         };
         if offers_only(&start.client_hello(), AGENT_ALPN) {
             let (runtime, config) = (takes_agent().map_err(io::Error::other)?, Arc::clone(&ends.agents));

@@ -112,7 +112,7 @@ impl CheckFields {
         list.member("H2PingUseTLS", &mut self.h2ping_uses_tls, "Connect over TLS. Default: true.");
         list.member("TLSSkipVerify", &mut self.tls.skip_verify, "Accept any certificate.");
         list.member("TLSServerName", &mut self.tls.server_name, "The name that the certificate must have.");
-        list.member("Args", &mut self.args, "A program and its arguments. Off by default: `agent.script_checks`.");
+        list.member("Args", &mut self.args, "A command and its arguments. Off by default: `agent.script_checks`.");
         list.member("ScriptArgs", &mut self.script_args, "Another name of `Args`.");
         list.member("AliasNode", &mut self.alias_node, "The host whose status the check copies.");
         list.member("AliasService", &mut self.alias_service, "The id of the service whose status the check copies.");

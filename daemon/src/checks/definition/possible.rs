@@ -14,7 +14,7 @@ pub(super) fn refusal(probe: &Probe) -> Option<String> {
         | Probe::Grpc { address, .. }
         | Probe::H2Ping { address, .. } => Address::parse(address).err(),
         Probe::Script { args } => {
-            args.first().filter(|program| program.is_empty()).map(|_| "Args contains no program".into())
+            args.first().filter(|program| program.is_empty()).map(|_| "Args contains no command".into())
         }
         Probe::Ttl(_) | Probe::Alias { .. } | Probe::Unit { .. } => None,
     }

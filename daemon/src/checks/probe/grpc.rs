@@ -70,7 +70,7 @@ async fn ask(address: &str, service: &str, tls: Option<&Tls>, files: &CheckTls) 
         while let Some(data) = body.data().await {
             let data = data.map_err(io::Error::other)?;
             if answer.len() + data.len() > ANSWER_BYTES_MAX {
-                return Err(io::Error::other("the answer is too long for a health service"));
+                return Err(io::Error::other("the response is too long for a health service"));
             }
             body.flow_control().release_capacity(data.len()).map_err(io::Error::other)?;
             answer.extend_from_slice(&data);
@@ -122,6 +122,6 @@ fn status(frame: &[u8]) -> io::Result<u8> {
     match frame {
         [0, _, _, _, _] => Ok(0),
         [0, _, _, _, _, 0x08, status, ..] => Ok(*status),
-        _other => Err(io::Error::other("the answer is not that of a gRPC health service")),
+        _other => Err(io::Error::other("the response is not that of a gRPC health service")),
     }
 }

@@ -44,7 +44,7 @@ enum HttpError {
     Make { what: String },
     #[error("connect to {host}: {source}")]
     Connect { host: String, source: io::Error },
-    #[error("read an answer from {host}")]
+    #[error("read a response from {host}")]
     Answer { host: String, source: hyper::Error },
     #[error("stopped after {REDIRECTS_MAX} redirects")]
     Redirects,

@@ -20,7 +20,7 @@ const LAST_OUTPUT: Duration = Duration::from_millis(50);
 
 /// Runs the program once. After `limit` it is killed, with its process group.
 pub(super) async fn run(args: &[String], limit: Duration, output_bytes_max: usize) -> ProbeResult {
-    let [program, args @ ..] = args else { return Ok(Found::critical("the check contains no program")) };
+    let [program, args @ ..] = args else { return Ok(Found::critical("the check contains no command")) };
     let mut output = Tail::new(output_bytes_max);
     let running = match Running::start(program, args) {
         Ok(running) => running,
@@ -90,7 +90,7 @@ impl Drop for Running {
     fn drop(&mut self) {
         let Some(mut child) = self.child.take() else { return };
         if let Err(error) = kill_process_group(Pid::from_child(&child), Signal::KILL) {
-            tracing::warn!(%error, "the program of a check could not be stopped");
+            tracing::warn!(%error, "the script of a check could not be stopped");
         }
         // A killed process takes a moment to end, and must be reaped.
         tokio::task::spawn_blocking(move || child.wait());

@@ -35,9 +35,9 @@ const BACKDATED_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 pub enum CaError {
     #[error("{what}")]
     Crypto { what: &'static str, source: rcgen::Error },
-    #[error("the certificate of the authority")]
+    #[error("the CA certificate")]
     Certificate(#[source] tls::NotX509),
-    #[error("the sealed key is not the one of the authority's certificate")]
+    #[error("the sealed key does not match the CA certificate")]
     OtherKey,
     #[error("{name:?} is not valid in a certificate; a node name has 1 to 63 letters, digits, '-', '_' and '.'")]
     Name { name: String },
@@ -99,7 +99,7 @@ impl Ca {
     pub fn create(cluster_id: [u8; 16], now_ms: u64) -> Result<Ca, CaError> {
         let key = new_key()?;
         let params = authority_params(cluster_id, Term { now_ms, life: LIFE }, 1)?;
-        let certificate = params.self_signed(&key).map_err(crypto("sign the authority's certificate"))?;
+        let certificate = params.self_signed(&key).map_err(crypto("sign the CA certificate"))?;
         Ca::of(certificate.into(), key)
     }
 
@@ -108,7 +108,7 @@ impl Ca {
         if spki_sha256(&key) != facts.spki_sha256 {
             return Err(CaError::OtherKey);
         }
-        let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(crypto("read the authority's certificate"))?;
+        let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(crypto("read the CA certificate"))?;
         Ok(Ca { certificate, facts, issuer })
     }
 
@@ -118,7 +118,7 @@ impl Ca {
         let key = with.unseal(&generation.sealed_key, &bound_to)?;
         let key = PrivatePkcs8KeyDer::from(key);
         let key = KeyPair::from_pkcs8_der_and_sign_algo(&key, &PKCS_ECDSA_P256_SHA256);
-        Ca::of(generation.certificate.clone(), key.map_err(crypto("read the authority's key"))?)
+        Ca::of(generation.certificate.clone(), key.map_err(crypto("read the CA key"))?)
     }
 
     /// Seals the authority for its record. `predecessor` signs a bridge to it, for nodes that trust only the old one.
@@ -144,7 +144,7 @@ impl Ca {
         let mut params = authority_params(cluster_id, Term { now_ms: validity.not_before_ms, life }, BRIDGES_MAX)?;
         params.use_authority_key_identifier_extension = true;
         let crossed = params.signed_by(successor.issuer.key(), &self.issuer);
-        let crossed = crossed.map_err(crypto("sign the certificate of the next authority"))?;
+        let crossed = crossed.map_err(crypto("sign the certificate of the next CA"))?;
         Ok(Bridge { predecessor: self.certificate.clone(), crossed: crossed.into() })
     }
 

@@ -61,18 +61,18 @@ pub struct CaRecord {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RotationError {
     #[error(
-        "a rotation is already in progress: authority {number} is {stage:?}; wait for its end, or see `konsulctl ca \
+        "a rotation is already in progress: CA {number} is {stage:?}; wait for its end, or see `konsulctl ca \
          status`"
     )]
     UnderWay { number: u64, stage: Stage },
-    #[error("no authority waits to become the active one")]
+    #[error("no CA is waiting to become active")]
     NothingNext,
 }
 
 impl CaRecord {
     /// Creates the record of a new cluster.
     pub fn founded(first: Generation) -> CaRecord {
-        assert_eq!(first.stage, Stage::Active, "the first authority signs");
+        assert_eq!(first.stage, Stage::Active, "the first CA signs");
         CaRecord { generations: vec![first], older: Vec::new() }
     }
 
@@ -115,7 +115,7 @@ impl CaRecord {
 
     /// Adds the bridges between earlier authorities, which [`CaRecord::encode_bridges`] has encoded.
     pub fn with_bridges(self, bytes: &[u8]) -> Result<CaRecord, DecodeError> {
-        Ok(CaRecord { older: decode_versioned(VERSION, "record of the bridges between authorities", bytes)?, ..self })
+        Ok(CaRecord { older: decode_versioned(VERSION, "record of the bridges between CAs", bytes)?, ..self })
     }
 
     /// Returns the number for a new authority.
@@ -162,10 +162,10 @@ impl CaRecord {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<CaRecord, DecodeError> {
-        let generations: Vec<Generation> = decode_versioned(VERSION, "record of the authorities", bytes)?;
+        let generations: Vec<Generation> = decode_versioned(VERSION, "record of the CAs", bytes)?;
         let count = |stage| generations.iter().filter(|generation| generation.stage == stage).count();
         if count(Stage::Active) != 1 || count(Stage::Next) > 1 || count(Stage::Retiring) > 1 {
-            return Err(DecodeError::Invalid { what: "stages of the authorities" });
+            return Err(DecodeError::Invalid { what: "stages of the CAs" });
         }
         Ok(CaRecord { generations, older: Vec::new() })
     }
@@ -182,10 +182,7 @@ impl Encode for Bridge {
 
 impl Decode<'_> for Bridge {
     fn get(from: &mut Reader<'_>, _: &'static str) -> Result<Bridge, DecodeError> {
-        Ok(Bridge {
-            predecessor: certificate(from, "preceding authority")?,
-            crossed: certificate(from, "cross certificate")?,
-        })
+        Ok(Bridge { predecessor: certificate(from, "preceding CA")?, crossed: certificate(from, "cross certificate")? })
     }
 }
 
@@ -203,9 +200,9 @@ impl Encode for Generation {
 impl Decode<'_> for Generation {
     fn get(from: &mut Reader<'_>, _: &'static str) -> Result<Generation, DecodeError> {
         Ok(Generation {
-            number: from.u64("authority number")?,
+            number: from.u64("CA number")?,
             stage: Stage::get(from, "stage")?,
-            certificate: certificate(from, "authority certificate")?,
+            certificate: certificate(from, "CA certificate")?,
             sealed_key: Decode::get(from, "sealed key")?,
             sealing_key: SealingKeyId::get(from, "sealing key id")?,
             bridge: Decode::get(from, "bridge")?,

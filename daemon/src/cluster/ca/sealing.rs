@@ -56,7 +56,7 @@ pub enum SealingError {
     #[error("the operating system returned no random numbers")]
     NoRandom,
     #[error(
-        "the authority's key cannot be decrypted with sealing key {id}: the record was changed, or belongs to another \
+        "the CA key cannot be decrypted with sealing key {id}: the record was changed, or belongs to another \
          cluster"
     )]
     NotUnsealed { id: SealingKeyId },

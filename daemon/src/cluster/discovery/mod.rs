@@ -213,7 +213,7 @@ impl Discovery {
         let outcome = match tokio::time::timeout(ASK_MAX, source.way.ask()).await {
             Ok(outcome) => outcome,
             Err(_elapsed) => {
-                let what = format!("no answer within {} s", ASK_MAX.as_secs());
+                let what = format!("no response within {} s", ASK_MAX.as_secs());
                 Err(Failure { why: what.clone(), what })
             }
         };

@@ -74,14 +74,14 @@ pub enum AskError {
     Request(#[source] CaError),
     #[error("ask {address} for admission")]
     Ask { address: String, source: EnrolError },
-    #[error("the answer of {address} is malformed")]
+    #[error("the response from {address} is malformed")]
     Malformed { address: SocketAddr, source: DecodeError },
-    #[error("{address} does not know the token of this node, so its answer is ignored")]
+    #[error("{address} does not know the token of this node, so its response is ignored")]
     NotProven { address: SocketAddr },
     #[error("{address} did not grant the request, but returned {what}")]
     Granted { address: SocketAddr, what: &'static str },
     #[error(
-        "the certificate from {address} was not issued by the authority in the token; is the clock of this host \
+        "the certificate from {address} was not issued by the CA in the token; is the clock of this host \
          correct?"
     )]
     Chain { address: SocketAddr, source: rustls::Error },

@@ -199,7 +199,7 @@ impl EnrolAnswer {
     }
 
     pub fn decode(body: &[u8]) -> Result<EnrolAnswer, DecodeError> {
-        EnrolAnswer::get(&mut Reader::new(body), "enrolment answer")
+        EnrolAnswer::get(&mut Reader::new(body), "enrolment response")
     }
 }
 

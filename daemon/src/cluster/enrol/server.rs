@@ -167,7 +167,7 @@ impl Enroller {
         }
         let Some(authority) = &self.parts.authority else {
             let why = "this cluster has no certificate authority of its own: configure a certificate from the \
-                       authority of its nodes (tls.cert_file), and join with that";
+                       CA of its nodes (tls.cert_file), and join with that";
             return Err(denied(RefusalCode::NoAuthority, Refusal::NotAllowed, why).into());
         };
         let token = self.verify(exporter, envelope, request).await?;
@@ -252,7 +252,7 @@ impl Enroller {
         let agent = self.parts.consensus.state().view().and_then(|view| Ok(view.agent_host(name)?.is_some()));
         if agent.map_err(|error| not_now(chain(&error)))? {
             return refused(format!(
-                "a host with an agent is named {name:?}; give the node another name, or, if it is the same host, remove \
+                "an agent is named {name:?}; give the node another name, or, if it is the same host, remove \
                  the agent with `konsulctl cluster remove {name}`"
             ));
         }
@@ -328,7 +328,7 @@ async fn check_port(rpc: &str) -> Result<(), Denied> {
     let cause = match timeout(CONNECT_MAX, TcpStream::connect(rpc)).await {
         Ok(Ok(_connected)) => return Ok(()),
         Ok(Err(error)) => error.to_string(),
-        Err(_elapsed) => format!("no answer within {} s", CONNECT_MAX.as_secs()),
+        Err(_elapsed) => format!("no response within {} s", CONNECT_MAX.as_secs()),
     };
     let why = format!(
         "the leader cannot connect to {rpc}, the address of this node for the other members ({cause}); open this port in \

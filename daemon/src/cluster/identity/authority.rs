@@ -29,17 +29,17 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The reason why the authority could not do something.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    #[error("read the authority's record from the state")]
+    #[error("read the CA record from the state")]
     State(#[from] StateError),
-    #[error("the authority's record cannot be read")]
+    #[error("the CA record cannot be read")]
     Record(#[from] DecodeError),
     #[error(
         "this cluster has no certificate authority of its own: its nodes use certificates from files (tls.cert_file), \
-         or none; in a cluster of one node, `konsulctl cluster generate-token` creates an authority"
+         or none; in a cluster of one node, `konsulctl cluster generate-token` creates a CA"
     )]
     None,
     #[error(
-        "this node lacks sealing key {id}, which decrypts the authority's key; it requests it from the other \
+        "this node lacks sealing key {id}, which decrypts the CA key; it requests it from the other \
          members{hint}"
     )]
     NoSealingKey {
@@ -57,13 +57,13 @@ pub enum AuthorityError {
     Found(#[from] FoundError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    #[error("use the certificate of the new authority")]
+    #[error("use the certificate of the new CA")]
     Tls(#[from] TlsError),
     #[error("data key {number} is lost, because the secret was encrypted with a lost sealing key")]
     NoDataKey { number: u64 },
-    #[error("write the authority's record")]
+    #[error("write the CA record")]
     Propose(#[from] ProposeError),
-    #[error("another client changed the authority at the same time; see `konsulctl ca status`")]
+    #[error("another client changed the CA at the same time; see `konsulctl ca status`")]
     Raced,
     #[error("no cluster leader, which is needed for this operation; try again")]
     NoLeader,
@@ -71,7 +71,7 @@ pub enum AuthorityError {
     Refused { why: String },
     #[error("{0}")]
     Ask(#[from] AskError),
-    #[error("{name} sent an unexpected answer")]
+    #[error("{name} sent an unexpected response")]
     Answer { name: String },
 }
 
@@ -266,7 +266,7 @@ impl Authority {
     async fn serve(&self, from: &RequestingMember, request: MemberRequest) -> MemberAnswer {
         if !from.vouched {
             let why = "the node's certificate does not contain its node id, so it was not issued by the cluster's own \
-                       authority";
+                       CA";
             return MemberAnswer::Refused { why: why.to_owned() };
         }
         match request {

@@ -119,9 +119,9 @@ impl MemberAnswer {
 
     pub fn decode(bytes: &[u8]) -> Result<MemberAnswer, DecodeError> {
         let mut from = Reader::new(bytes);
-        from.version("version of a member answer", VERSION)?;
+        from.version("version of a member response", VERSION)?;
         // Later versions may send more.
-        MemberAnswer::get(&mut from, "member answer")
+        MemberAnswer::get(&mut from, "member response")
     }
 }
 

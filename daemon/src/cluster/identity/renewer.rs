@@ -44,7 +44,7 @@ enum RenewError {
     Ask(#[source] AuthorityError),
     #[error("issue a certificate for this node itself")]
     Sign(#[source] AuthorityError),
-    #[error("the received certificate is not for this node's key and name, or not from a known authority")]
+    #[error("the received certificate is not for this node's key and name, or not from a known CA")]
     Other,
     #[error("write the certificate")]
     Keep(#[source] IdentityError),
@@ -127,7 +127,7 @@ impl IdentityRenewer {
             Err(error) => return self.tell(&error),
         };
         match self.authority.write_founding(&founding).await {
-            Ok(()) => tracing::info!("the cluster has an authority of its own"),
+            Ok(()) => tracing::info!("the cluster has its own CA"),
             Err(error) => self.tell(&error),
         }
     }
@@ -139,7 +139,7 @@ impl IdentityRenewer {
                 if let Err(error) = self.files.remove_founding() {
                     self.tell(&error);
                 }
-                tracing::debug!(index = stored.index, "the record of the authority is in the state");
+                tracing::debug!(index = stored.index, "the CA record is in the state");
             }
             Err(error) => self.tell(&error),
         }

@@ -105,7 +105,7 @@ fn due_when_all(members: &[Seen], lacks: impl Fn(&Seen, &Shown) -> Option<String
 fn still_uses_other_than(shown: &Shown, active: &Generation) -> Option<String> {
     let key = Facts::of(&active.certificate).ok().and_then(|facts| facts.key_id);
     (key.as_deref() != Some(shown.issuer.as_slice()))
-        .then(|| format!("its certificate is not of authority {} yet", active.number))
+        .then(|| format!("its certificate is not from CA {} yet", active.number))
 }
 
 impl Seen {
@@ -115,7 +115,7 @@ impl Seen {
 
     fn lacks_for(&self, shown: &Shown, next: &Generation) -> Option<String> {
         if !shown.roots.contains(&fingerprint(&next.certificate)) {
-            return Some(format!("it does not trust authority {} yet", next.number));
+            return Some(format!("it does not trust CA {} yet", next.number));
         }
         (!self.has_key_of(next)).then(|| format!("it lacks sealing key {}", next.sealing_key))
     }
@@ -172,7 +172,7 @@ mod tests {
         let leader = || seen(1, &both, 0, &[&old, &new]);
         let behind = seen(2, &first, 0, &[&old, &new]);
         let step = next_step(&both, &[leader(), behind]);
-        assert_eq!(waits_for(&step), [(2, "it does not trust authority 2 yet")]);
+        assert_eq!(waits_for(&step), [(2, "it does not trust CA 2 yet")]);
         let step = next_step(&both, &[leader(), seen(2, &both, 0, &[&old])]);
         assert_eq!(waits_for(&step), [(2, format!("it lacks sealing key {}", new.id()).as_str())]);
         assert_eq!(waits_for(&next_step(&both, &[leader(), silent(2)])), [(2, "it does not answer: it is down")]);
@@ -185,7 +185,7 @@ mod tests {
         let turned = both.with_next_active().unwrap();
         let (uses_old, uses_new) = (seen(2, &turned, 0, &[&old, &new]), seen(1, &turned, 1, &[&new]));
         let step = next_step(&turned, &[uses_new.clone(), uses_old]);
-        assert_eq!(waits_for(&step), [(2, "its certificate is not of authority 2 yet")]);
+        assert_eq!(waits_for(&step), [(2, "its certificate is not from CA 2 yet")]);
         assert_eq!(waits_for(&next_step(&turned, &[uses_new.clone(), silent(2)])).len(), 1);
         assert_eq!(next_step(&turned, &[uses_new]), Step::Forget);
     }

@@ -33,7 +33,7 @@ pub(crate) struct Share {
 /// The error when the budget is exhausted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "request bodies and answers use {used} bytes of this node's memory, the limit is {max}; retry later, or raise \
+    "request bodies and responses use {used} bytes of this node's memory, the limit is {max}; retry later, or raise \
      `http.buffer_bytes_max`"
 )]
 pub(crate) struct MemoryFull {

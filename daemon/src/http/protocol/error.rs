@@ -93,7 +93,7 @@ pub(crate) enum ApiError {
         #[source]
         source: io::Error,
     },
-    #[error("the answer does not match the request; this is a defect of this program")]
+    #[error("the response does not match the request; this is a bug in Konsul")]
     Unexpected { what: String },
     #[error("{}", read_text(.0))]
     Read(#[from] ReadError),

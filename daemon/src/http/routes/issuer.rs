@@ -54,7 +54,7 @@ const FORM_MEMBERS: [Param; 5] = [
     Param::new("client_id", "The client, unless the header Authorization names it."),
     Param::new("client_secret", "Its secret, unless the header Authorization contains it."),
     Param::new("scope", "Scopes, separated by spaces. Default: all of the client's."),
-    Param::new("audience", "The program that accepts the token. Default: the client's first one."),
+    Param::new("audience", "The application that accepts the token. Default: the client's first one."),
 ];
 
 const CLIENT_CREDENTIALS: &str = "client_credentials";

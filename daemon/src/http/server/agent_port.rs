@@ -41,7 +41,7 @@ pub(super) async fn accept(mut agents: mpsc::Receiver<AgentConnection>, server: 
     while let Some(connection) = agents.recv().await {
         let Some(place) = places.enter(connection.spki) else {
             server.refused().connections.inc();
-            tracing::debug!(host = connection.name, "too many connections of hosts without a server");
+            tracing::debug!(host = connection.name, "too many connections from agents");
             continue;
         };
         let serving = serve(server.clone(), connection);

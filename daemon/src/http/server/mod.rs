@@ -237,7 +237,7 @@ impl Server {
         match admission.enter(client.ip()) {
             Ok(place) => {
                 if let Err(error) = stream.set_nodelay(true) {
-                    tracing::debug!(%client, %error, "large answers may be delayed");
+                    tracing::debug!(%client, %error, "large responses may be delayed");
                 }
                 return Some(place);
             }
@@ -479,7 +479,7 @@ async fn serve_connection<S>(
                 }
                 if sending.is_overdue(send_max) {
                     server.refused().slow_reader.inc();
-                    tracing::debug!(%client, "an answer was not read in time");
+                    tracing::debug!(%client, "a response was not read in time");
                     return;
                 }
                 if draining && clock.is_idle() {

@@ -57,7 +57,7 @@ impl SendTimeout {
 
     /// Waits for an operation that depends on the client, at most for the remaining time.
     async fn wait<T>(&mut self, done: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-        let slow = |_| io::Error::new(ErrorKind::TimedOut, "the answer was not read in time");
+        let slow = |_| io::Error::new(ErrorKind::TimedOut, "the response was not read in time");
         timeout(self.left(), done).await.map_err(slow)?
     }
 }

@@ -110,7 +110,7 @@ fn returned(w: &mut Writes<'_>, bytes_max: usize, results: Results) -> Outcome {
     match results.finish() {
         Some(results) => Outcome::Txn(Ok(results)),
         None => Outcome::Refused(
-            "the transaction was applied, but its results are too large for the answer: read the keys again, in \
+            "the transaction was applied, but its results are too large for the response: read the keys again, in \
              requests that only read"
                 .to_owned(),
         ),

@@ -147,7 +147,9 @@ impl Membership {
         let leader = self.replica.claimed_leader()?;
         let bytes = Bytes::from(Request::Change { request: request.clone() }.encode());
         match self.replica.pool.call(leader.id, &leader.info, bytes, ANSWER).await {
-            Ok(answer) => Answer::decode(&answer).map_err(|error| tracing::warn!(%error, "no answer to a change")).ok(),
+            Ok(answer) => {
+                Answer::decode(&answer).map_err(|error| tracing::warn!(%error, "no response to a change")).ok()
+            }
             Err(CallError::NotSent { .. }) => None,
             Err(CallError::Lost { .. }) => {
                 *asked = true;

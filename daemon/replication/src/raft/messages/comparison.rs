@@ -139,11 +139,11 @@ impl Examined {
     /// Reads the known fields. Any further fields belong to a newer version and are ignored.
     pub(super) fn read(from: &mut Reader<'_>) -> Result<Examined, DecodeError> {
         Ok(Examined {
-            program: from.str("program version")?.to_owned(),
+            program: from.str("binary version")?.to_owned(),
             versions: (from.u32("oldest cluster version")?, from.u32("newest cluster version")?),
             taken: optional(from, "digest", taken)?,
             standing: FenceStatus::from_byte(from.u8("soundness")?)?,
-            has_room: if from.rest().is_empty() { None } else { Some(from.bool("room on its disk")?) },
+            has_room: if from.rest().is_empty() { None } else { Some(from.bool("free disk space")?) },
             speed: if from.rest().is_empty() { None } else { Some(DiskSpeed::read(from)?) },
         })
     }

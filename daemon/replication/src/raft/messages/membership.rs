@@ -57,7 +57,7 @@ pub enum MembershipError {
     NoSuchMember { node: String, members: String },
     #[error("{why}")]
     Refused { why: String, force_helps: bool },
-    #[error("no answer within {waited_ms} ms; outcome unknown: check `konsulctl cluster peers` before you repeat it")]
+    #[error("no response within {waited_ms} ms; outcome unknown: check `konsulctl cluster peers` before you repeat it")]
     Unknown { waited_ms: u64 },
     #[error("{why}")]
     Failed { why: String },

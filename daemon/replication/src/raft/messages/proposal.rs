@@ -18,7 +18,7 @@ pub enum NotCommitted {
     #[error("no cluster leader for {waited_ms} ms")]
     NoLeader { waited_ms: u64 },
     /// No answer came in time. The command may be committed now, later, or never.
-    #[error("no answer within {waited_ms} ms; outcome unknown: read before you write again")]
+    #[error("no response within {waited_ms} ms; outcome unknown: read before you write again")]
     OutcomeUnknown { waited_ms: u64 },
     /// Too many bytes are in flight. The command was certainly not appended.
     #[error("{in_flight_bytes} bytes of writes are in flight, the limit is {max_bytes}; retry in {retry_after_s} s")]

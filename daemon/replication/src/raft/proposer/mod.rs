@@ -349,7 +349,7 @@ impl Proposer {
                 AttemptResult::NotAppended
             }
             Err(error) => {
-                tracing::warn!(leader = leader.id, %error, "this node does not support an answer of the leader");
+                tracing::warn!(leader = leader.id, %error, "this node does not support a response from the leader");
                 AttemptResult::Done(Err(unknown()))
             }
         }

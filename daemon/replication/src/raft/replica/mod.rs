@@ -59,7 +59,7 @@ pub(super) struct Replica {
 pub(super) enum CallFailed {
     #[error(transparent)]
     Call(#[from] CallError),
-    #[error("its answer cannot be read: {0}")]
+    #[error("its response cannot be read: {0}")]
     Answer(#[from] DecodeError),
     #[error(transparent)]
     Refused(#[from] Refusal),

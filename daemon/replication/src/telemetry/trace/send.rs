@@ -36,7 +36,7 @@ enum SendError {
     Status { status: u16 },
     #[error("it refused {spans} spans")]
     Refused { spans: u64 },
-    #[error("no answer within {} s", SEND_MAX.as_secs())]
+    #[error("no response within {} s", SEND_MAX.as_secs())]
     Late(#[source] Elapsed),
 }
 

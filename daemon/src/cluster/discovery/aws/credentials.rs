@@ -26,7 +26,7 @@ pub(in crate::cluster::discovery) enum CredentialsError {
     Http(#[source] FetchError),
     #[error("the instance metadata answered {path} with {status}; does the instance have a role?")]
     Status { path: String, status: u16 },
-    #[error("the answer of the instance metadata to {path} cannot be read")]
+    #[error("the response from the instance metadata to {path} cannot be read")]
     Unreadable { path: String },
 }
 

@@ -20,9 +20,9 @@ pub(in crate::cluster::discovery) enum DescribeError {
     Refused { status: u16, code: String, message: String },
     #[error("EC2 answered with {status} and an unreadable body")]
     Failed { status: u16 },
-    #[error("EC2's answer is not valid XML")]
+    #[error("EC2's response is not valid XML")]
     Unreadable(#[source] Box<quick_xml::DeError>),
-    #[error("EC2's answer is not text")]
+    #[error("EC2's response is not text")]
     NoText(#[source] std::str::Utf8Error),
 }
 

@@ -49,7 +49,7 @@ impl Encoder {
     fn next(&mut self) -> io::Result<Option<Bytes>> {
         loop {
             let piece = self.moment.next(&mut self.place).map_err(|error| {
-                tracing::error!(error = %crate::telemetry::chain(&error), "a large answer was interrupted");
+                tracing::error!(error = %crate::telemetry::chain(&error), "a large response was interrupted");
                 io::Error::other(error)
             })?;
             let Some(gzip) = &mut self.gzip else { return Ok(piece) };
@@ -97,7 +97,7 @@ impl Transfer {
             }
         }
         if let Err(error) = self.send_from_file(encoder, &to).await {
-            tracing::debug!(%error, "the client of a large answer reads too slowly");
+            tracing::debug!(%error, "the client of a large response reads too slowly");
             self.cut_off.inc();
             // Sending only fails if the client has disconnected.
             to.send(Err(error)).await.unwrap_or(());

@@ -104,7 +104,7 @@ impl Workers {
             let shared = Arc::clone(&shared);
             let work = move || {
                 if let Err(error) = rustix::process::nice(NICE) {
-                    tracing::debug!(%error, "large answers have the same priority as other work");
+                    tracing::debug!(%error, "large responses have the same priority as other work");
                 }
                 shared.work();
             };

@@ -68,7 +68,7 @@ fn operation(route: &Route, section: Option<&&str>) -> Value {
 fn right(acl: Acl) -> String {
     match acl {
         Acl::Nothing => "none".to_owned(),
-        Acl::AgentHost => "a host without a server".to_owned(),
+        Acl::AgentHost => "an agent".to_owned(),
         Acl::OwnToken => "the token itself".to_owned(),
         Acl::Operations => "by operation".to_owned(),
         Acl::CatalogRead => "node:read, service:read".to_owned(),
@@ -101,8 +101,8 @@ fn parameter(name: &str, about: &str, is_in_path: bool) -> Value {
 }
 
 const REDIRECT: (&str, &str) =
-    ("leader_redirect", "1: answer with 307 and the leader's URL instead of forwarding the request.");
-const INDEX: (&str, &str) = ("index", "Blocking query: answer when the index is greater than this.");
+    ("leader_redirect", "1: respond with 307 and the leader's URL instead of forwarding the request.");
+const INDEX: (&str, &str) = ("index", "Blocking query: respond when the index is greater than this.");
 const WAIT: (&str, &str) = ("wait", "Maximum time of a blocking query, such as 30s. Default: 5m, at most 10m.");
 const STALE: (&str, &str) = ("stale", "Read the state of this node without delay; it may be outdated.");
 const CONSISTENT: (&str, &str) = ("consistent", "Let a quorum confirm the leader before the read.");

@@ -68,7 +68,7 @@ const SHARED: [&str; 7] = ["dc", "pretty", "leader_redirect", "filter", "node-me
 /// Returns the part of a section that follows from the table of routes.
 fn introduction(route: &Route) -> String {
     let right = Some(right(route.acl)).filter(|right| *right != "none");
-    let right = right.map_or(String::new(), |right| format!(" Right: {right}."));
+    let right = right.map_or(String::new(), |right| format!(" Permission: {right}."));
     let reads = match route.reads {
         Reads::Nothing | Reads::Checked => "",
         Reads::Consistency => " [Consistency](#reads).",

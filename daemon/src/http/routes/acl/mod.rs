@@ -50,7 +50,7 @@ pub(crate) const ROUTES: &[Route] = &[
     write(
         Method::Put,
         "/v1/acl/token/{token}",
-        "Change a token; with `/clone` after its accessor, create a copy with the same rights",
+        "Change a token; with `/clone` after its accessor, create a copy with the same permissions",
     )
     .params(&[TOKEN, DC, PRETTY])
     .body(RequestBody::json::<body::TokenBody>())
@@ -70,7 +70,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[POLICY, DC, PRETTY])
         .body(RequestBody::json::<body::PolicyBody>())
         .handler(Handler::Member(|context, request, body| Box::pin(named::update::<Policy>(context, request, body)))),
-    write(Method::Delete, "/v1/acl/policy/{policy}", "Delete a policy; tokens lose the rights that they have by it")
+    write(Method::Delete, "/v1/acl/policy/{policy}", "Delete a policy; tokens lose its permissions")
         .params(&[POLICY, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(named::delete::<Policy>(context, request)))),
     blocking("/v1/acl/role/{role}", "Read a role by its id, or by its name after `name/`")
@@ -89,7 +89,7 @@ pub(crate) const ROUTES: &[Route] = &[
     write(Method::Delete, "/v1/acl/role/{role}", "Delete a role")
         .params(&[ROLE, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(named::delete::<Role>(context, request)))),
-    RouteBuilder::new(Method::Post, "/v1/internal/acl/authorize", "Check the rights of the token of this request")
+    RouteBuilder::new(Method::Post, "/v1/internal/acl/authorize", "Check the permissions of the token of this request")
         .acl(Acl::OwnToken)
         .params(&[DC, PRETTY])
         .body(RequestBody::json::<Vec<Authorization>>())
@@ -143,7 +143,7 @@ const EXPANDED: Param = Param::new("expanded", "Also return the roles and polici
 const SECRET_OF_ANOTHER: Param =
     Param::new(token::IMPORTED, "The token comes from another cluster, so its secret need not be a UUID.");
 const RIGHT: Param = Param::new("right", "A kind of rule and an access level, as in `key:read`.");
-const NAME: Param = Param::new("name", "The key, service, node, … that the right is for.");
+const NAME: Param = Param::new("name", "The key, service, node, … that the permission is for.");
 const POLICY: Param = Param::new("policy", "The id of the policy.");
 const ROLE: Param = Param::new("role", "The id of the role.");
 const WITH_POLICY: Param = Param::new("policy", "Only those that have the policy with this id.");

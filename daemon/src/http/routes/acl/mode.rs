@@ -26,7 +26,7 @@ impl Object<'_> for ModeRequest {
     fn members(&mut self, list: &mut Members<'_>) {
         let modes = [Mode::Off, Mode::Watch, Mode::On].map(|mode| (mode.word(), mode));
         let clients = [("everyone", Some(Administration::Everyone)), ("hosts", Some(Administration::Hosts))];
-        list.choice("mode", &mut self.mode, &modes, "What happens to a request that lacks a right.");
+        list.choice("mode", &mut self.mode, &modes, "What happens to a request that lacks a permission.");
         list.choice(
             "administration",
             &mut self.administration,

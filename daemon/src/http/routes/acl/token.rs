@@ -343,9 +343,9 @@ pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiRe
 pub(super) async fn who(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let view = current(context).await?;
     let right = request.query.text("right");
-    let (resource, access) = right
-        .split_once(':')
-        .ok_or_else(|| ApiError::bad_request("specify a right, as in ?right=key:read&name=app/color".to_owned()))?;
+    let (resource, access) = right.split_once(':').ok_or_else(|| {
+        ApiError::bad_request("specify a permission, as in ?right=key:read&name=app/color".to_owned())
+    })?;
     let (resource, level) = mode::right(resource, access)?;
     let name = request.query.first("name").unwrap_or_default().to_vec();
     let datacenter = request.datacenter.to_owned();

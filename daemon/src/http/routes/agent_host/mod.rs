@@ -26,9 +26,9 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[SINCE])
         .body(RequestBody::Bytes { about: "A command of the log that changes the catalog." })
         .handler(Handler::Member(|context, request, body| Box::pin(rows::write(context, request, body)))),
-    route(Method::Get, "/v1/internal/agent/rights", "Read the rights of a client of the host")
+    route(Method::Get, "/v1/internal/agent/rights", "Read the permissions of a client of the host")
         .handler(Handler::Member(|context, request, _| Box::pin(rights(context, request)))),
-    route(Method::Post, "/v1/internal/agent/refusals", "Record which rights the clients of the host lacked")
+    route(Method::Post, "/v1/internal/agent/refusals", "Record which permissions the clients of the host lacked")
         .body(RequestBody::Bytes { about: "A list as in `GET /v1/acl/refusals`, as JSON." })
         .handler(Handler::Member(|context, request, body| Box::pin(refusals(context, request, body)))),
     route(
@@ -59,7 +59,8 @@ pub(crate) const ROUTES: &[Route] = &[
 const HASH: Param = Param::new("hash", "The hash of the rows that the host has.");
 const SINCE: Param =
     Param::new("since", "Return only the rows that have changed after this index, the newest one that the host has.");
-const CONTACTS: Param = Param::new("contacts", "Identifies what the host knows of the cluster, as in the last answer.");
+const CONTACTS: Param =
+    Param::new("contacts", "Identifies what the host knows of the cluster, as in the last response.");
 const PROCESS: Param = Param::new("process", "A random number that the process of the host chose at its start.");
 const AGE: Param = Param::new("age", "The time since that start, in milliseconds.");
 const SERVICE: Param = Param::new("service", "The id of the service.");

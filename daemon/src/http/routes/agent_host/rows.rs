@@ -186,7 +186,7 @@ fn check_role(view: &View, datacenter: &str, service: &str) -> Result<(), ApiErr
     if rights.is_none_or(|rights| rights.allows(Resource::Service, service.as_bytes(), Level::Write)) {
         return Ok(());
     }
-    let text = format!("hosts with an agent may not have the service {service}: the role `{ROLE}` lacks service:write");
+    let text = format!("agents may not have the service {service}: the role `{ROLE}` lacks service:write");
     let missing = Missing { resource: Resource::Service, name: service.into(), is_prefix: false, level: Level::Write };
     Err(ApiError::DeniedByServer { text, missing: Some(missing.to_string()) })
 }
@@ -266,7 +266,7 @@ fn answer(context: &Context, hash: &str, mut response: Response<Body>) -> ApiRes
 fn contacts_of(context: &Context) -> Result<Contacts, ApiError> {
     let authority = context.cluster.certificates.authority.as_ref().map(Authority::pin_of_all);
     let Some(Ok(Some(pin))) = authority else {
-        let what = "the authority of the cluster, which a host without a server trusts, cannot be read".to_owned();
+        let what = "the cluster's CA certificate for agents cannot be read".to_owned();
         return Err(ApiError::Unexpected { what });
     };
     let members = context.cluster.consensus.status().members.into_iter();

@@ -217,7 +217,7 @@ impl Object<'_> for CheckBody {
         list.member("Output", &mut self.output, "The output of the check.");
         list.member("ServiceID", &mut self.service_id, "The service that the check belongs to. Default: the host.");
         list.member("Type", &mut self.kind, "The type of the check, such as `http`.");
-        let about = "How the check is carried out. It is only stored for clients.";
+        let about = "How the check is run. It is only stored for clients.";
         list.member_as::<Definition, _>("Definition", &mut self.definition, definition, about);
         list.member("ModifyIndex", &mut self.modify_index, "The index that `cas` and `delete-cas` compare with.");
         list.ignored::<u64>(&["CreateIndex"]);

@@ -15,7 +15,7 @@ pub(crate) const NEAR: Param = Param::new(
 );
 pub(crate) const FILTER: Param = Param::new("filter", "Return only elements that match this expression.");
 pub(crate) const CACHED: Param =
-    Param::new("cached", "Accept an answer that an agent has kept. Servers ignore it and answer from their own state.");
+    Param::new("cached", "Accept a response from an agent's cache. Servers ignore it and answer from their own state.");
 
 /// The tags and metadata that a service and its host must have.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]

@@ -180,7 +180,7 @@ async fn pin(context: &Context) -> Result<[u8; 32], ApiError> {
     let Some((record, _)) = view.record(ca::KEY.as_bytes())? else {
         let text = "this cluster has no certificate authority of its own, so nodes cannot join it with a token: its \
                     nodes are listed in `cluster.peers`, or use certificates from files (`tls.cert_file`), or none \
-                    (`tls.mode`). Configure the new node like them, with a certificate of the same authority. If this \
+                    (`tls.mode`). Configure the new node like them, with a certificate from the same CA. If this \
                     node cannot read its sealing key, its log reports that";
         return Err(ApiError::conflict(text));
     };

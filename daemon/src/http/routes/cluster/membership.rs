@@ -16,7 +16,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route("/v1/cluster/leave", "Remove a running node from the cluster: the named one, or the answering one").handler(
         Handler::Member(|context, request, body| Box::pin(change(context, request, MembershipOp::Leave, body))),
     ),
-    route("/v1/cluster/remove", "Remove a member or a host with an agent permanently, whether it runs or not").handler(
+    route("/v1/cluster/remove", "Remove a member or an agent permanently, whether it runs or not").handler(
         Handler::Member(|context, request, body| Box::pin(change(context, request, MembershipOp::Remove, body))),
     ),
     route("/v1/cluster/promote", "Make a learner a voter").handler(Handler::Member(|context, request, body| {

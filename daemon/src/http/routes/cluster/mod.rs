@@ -176,7 +176,7 @@ pub(crate) async fn describe(context: &Context) -> ClusterStatus {
         };
     }
     described.agents = consensus.state().view().and_then(|view| agents(&view)).unwrap_or_else(|error| {
-        tracing::warn!(error = chain(&error), "the hosts with an agent cannot be counted");
+        tracing::warn!(error = chain(&error), "the agents cannot be counted");
         None
     });
     described

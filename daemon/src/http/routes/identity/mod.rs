@@ -44,7 +44,7 @@ pub(crate) const ROUTES: &[Route] = &[
     read("/v1/identity/client/{client}", "Read a client, without its secrets")
         .params(&[CLIENT, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(client::answer(context, request, None)))),
-    write(Method::Post, "/v1/identity/client/{client}", "Create a client; only this answer contains its secret")
+    write(Method::Post, "/v1/identity/client/{client}", "Create a client; only this response contains its secret")
         .params(&[CLIENT, PRETTY])
         .body(RequestBody::json::<ClientRequest>())
         .handler(Handler::Member(|context, request, body| Box::pin(client::create(context, request, body)))),
@@ -102,7 +102,7 @@ impl Object<'_> for ClientRequest {
         list.member(
             "audiences",
             &mut self.audiences,
-            "The programs that accept its tokens. The first one is the default.",
+            "The applications that accept its tokens. The first one is the default.",
         );
         list.member("scopes", &mut self.scopes, "The scopes that the client may request. Default for a request: all.");
         list.member("enabled", &mut self.enabled, "Whether the client gets tokens.");

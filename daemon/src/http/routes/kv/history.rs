@@ -40,14 +40,14 @@ const BEFORE: Param = Param::new("before", "Only changes of a prefix with a lowe
 const BEFORE_KEY: Param = Param::new(
     "before_key",
     "With `before`: also changes with this index whose keys are ordered before this one. Index and key of the last \
-     change in one answer give the next answer. The last answer is empty.",
+     change in one page select the next page. The last page is empty.",
 );
 const SINCE: Param = Param::new("since", "Only changes of a prefix after this time, in milliseconds since 1970.");
 const FULL: Param = Param::new("full", "Add the old values to a list, and those over 64 KiB.");
 const GROUPED: Param = Param::new(
     "grouped",
-    "One change for all that a client changed within a minute in one top-level folder, or deleted at once. Its `group` \
-     has the number of keys, and the place of the oldest change for `before` and `before_key`.",
+    "One change for all that a client changed within a minute in one top-level prefix, or deleted at once. Its `group` \
+     has the number of keys, and the position of the oldest change for `before` and `before_key`.",
 );
 const ALWAYS: Param =
     Param::new("always", "Keep no old values from now on; `false`: keep them again, and delete none.");
@@ -191,7 +191,7 @@ impl HistoryQuery {
     /// there. An exclusion would reveal the place of secrets.
     fn why_not(&self, view: &View, guard: &Guard) -> Result<Option<String>, StateError> {
         if !view.has_kv_history()? {
-            let why = "the history begins with cluster version 4: install the same program on every node, then run \
+            let why = "the history begins with cluster version 4: install the same version on every node, then run \
                        `konsulctl upgrade finalize`";
             return Ok(Some(why.to_owned()));
         }

@@ -24,7 +24,7 @@ pub(crate) const ROUTES: &[Route] =
         .handler(Handler::Query(read))];
 
 const AFTER: Param = Param::new("after", "Only keys after this one: the member `next` of the previous page.");
-const LIMIT: Param = Param::new("limit", "The most keys and folders of a page, at most 1000. Default: 200.");
+const LIMIT: Param = Param::new("limit", "Number of keys and prefixes per page, at most 1000. Default: 200.");
 
 const SEPARATOR: &[u8] = b"/";
 const LIMIT_MAX: u64 = 1_000;

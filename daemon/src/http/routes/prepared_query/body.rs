@@ -74,7 +74,7 @@ impl Object<'_> for PreparedQuery {
         list.member("ID", &mut self.id, "The id of the query that is updated.");
         list.member("Name", &mut self.name, "Clients can use the name instead of the id.");
         list.member("Session", &mut self.session, "Not supported; leave it out.");
-        list.member("Token", &mut self.token, "Its rights apply. Default: those of the client.");
+        list.member("Token", &mut self.token, "Its permissions apply. Default: those of the client.");
         list.member("Template", &mut self.template, "Lets the query answer for other names as well.");
         list.member("Service", &mut self.service, "The service and the filters for its instances.");
         list.member("DNS", &mut self.dns, "Settings for answers by DNS.");

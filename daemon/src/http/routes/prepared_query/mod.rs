@@ -56,7 +56,7 @@ pub(crate) const ROUTES: &[Route] = &[
 const ALL: &str = "/v1/query";
 const ONE: &str = "/v1/query/{query}";
 const QUERY: Param = Param::new("query", "The id of the query; its name also works to run or explain it.");
-const LIMIT: Param = Param::new("limit", "Maximum number of instances in the answer; 0: all.");
+const LIMIT: Param = Param::new("limit", "Maximum number of instances in the response; 0: all.");
 const CONNECT: Param = Param::new("connect", "`true` is refused, because Konsul has no service mesh.");
 
 fn read(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {

@@ -76,7 +76,7 @@ impl Object<'_> for BackupReport {
         list.member(
             "on_shelf",
             &mut self.on_shelf,
-            "Whether programs look for the newest archive where it was stored.",
+            "Whether commands look for the newest archive where it was stored.",
         );
         list.require(&["kind", "index", "bytes"]);
     }

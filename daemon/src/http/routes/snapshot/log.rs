@@ -55,7 +55,7 @@ async fn segment(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     // Without times, a moment could not be found in the log.
     if consensus.state().view()?.cluster_version()? < VERSION_OF_SESSIONS {
         let text = "log entries have no time before the upgrade is finalized: run `konsulctl upgrade finalize` when \
-                    all nodes run the new program; until then, only whole archives can be saved";
+                    all nodes run the new version; until then, only whole archives can be saved";
         return Err(ApiError::conflict(text));
     }
     // Entries that the recovery has lost may be in earlier segments.

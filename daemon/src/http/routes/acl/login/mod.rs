@@ -33,7 +33,7 @@ pub(crate) const ROUTES: &[Route] = &[
     write(Method::Delete, "/v1/acl/auth-method/{method}", "Delete an auth method, with all tokens of its logins")
         .params(&[AUTH_METHOD, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(method::delete(context, request)))),
-    blocking("/v1/acl/binding-rules", "List the binding rules, which grant rights to logins")
+    blocking("/v1/acl/binding-rules", "List the binding rules, which grant permissions to logins")
         .params(&[RULES_OF_METHOD, DC, PRETTY])
         .handler(Handler::Member(|context, request, _| Box::pin(binding::list(context, request)))),
     write(Method::Put, "/v1/acl/binding-rule", "Create a binding rule")
