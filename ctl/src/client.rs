@@ -154,6 +154,8 @@ pub(crate) struct Client {
     timeout: Duration,
     /// Sent in place of the configured token.
     token: Option<HeaderValue>,
+    /// Whether each read accepts stale data.
+    is_stale: bool,
     /// Idle connections: at most as many as there were requests at the same time.
     idle: Mutex<Vec<Connection>>,
     /// Position of the server that was reached last.
@@ -176,6 +178,7 @@ impl Client {
             source: Source::Flag,
             timeout,
             token: None,
+            is_stale: false,
             idle: Mutex::default(),
             reached: AtomicUsize::new(0),
             consuls: Mutex::default(),
@@ -193,6 +196,11 @@ impl Client {
     /// Sends this token, if there is one, in place of the configured one.
     pub(crate) fn by(self, token: Option<HeaderValue>) -> Self {
         Self { token, ..self }
+    }
+
+    /// Adds `?stale` to each read, so that a server without a leader responds.
+    pub(crate) fn stale(self) -> Self {
+        Self { is_stale: true, ..self }
     }
 
     /// Returns a client for these servers, some or all of the current ones.
@@ -378,7 +386,7 @@ impl Client {
     ) -> Result<Option<Answer<'_>>, ClientError> {
         let server = &self.servers[connection.server];
         let call = api_request.call(server);
-        let request = request(server, api_request, self.token.clone()).await?;
+        let request = request(server, api_request, self).await?;
         let after = self.timeout + api_request.extra;
         match time::timeout(after, connection.sender.try_send_request(request)).await {
             Err(_) => Err(ClientError::Timeout { call, after }),
@@ -420,15 +428,16 @@ async fn open(server: &Server, within: Duration) -> Result<(SendRequest<Body>, D
 async fn request(
     server: &Server,
     api_request: &ApiRequest,
-    token: Option<HeaderValue>,
+    client: &Client,
 ) -> Result<hyper::Request<Body>, ClientError> {
+    let path = api_request.path.clone().flag("stale", client.is_stale && api_request.method == Method::GET);
     let mut builder = hyper::Request::builder()
         .method(api_request.method.clone())
-        .uri(api_request.path.as_str())
+        .uri(path.as_str())
         .header(header::HOST, server.authority())
         .header(header::USER_AGENT, concat!("konsulctl/", env!("CARGO_PKG_VERSION")));
     // An invalid token was already reported when the program started.
-    if let Some(token) = token.or_else(|| bearer::token().ok().flatten()) {
+    if let Some(token) = client.token.clone().or_else(|| bearer::token().ok().flatten()) {
         builder = builder.header(headers::TOKEN, token);
     }
     let body = match &api_request.payload {

@@ -16,6 +16,10 @@ pub(crate) struct Context {
 }
 
 impl Context {
+    pub(crate) fn new(client: Client, output: Output) -> Self {
+        Self { client, output, has_told_of_nodes: Cell::new(false) }
+    }
+
     /// Sends a request and prints the answer: as JSON if requested, otherwise as the text that `text` returns.
     pub(crate) async fn show<T: DeserializeOwned + Serialize>(
         &self,

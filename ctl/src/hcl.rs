@@ -1,42 +1,81 @@
 //! Parses HCL 1 and JSON as Consul accepts them in its configuration and in policies. Errors never quote the text, which may have secrets.
 
 use anyhow::{anyhow, bail};
+use serde_json::{Map, Value as Json};
 
 /// The maximum nesting depth, which bounds the recursion.
 const DEPTH_MAX: usize = 32;
 
-/// The members of an object in their order, with names in lower case. A name may occur twice.
+/// The members of an object in their order. A name may occur twice.
 pub(crate) type Members = Vec<(String, Value)>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Value {
-    /// A text without its quotes and with its escapes unresolved, a number, or a word such as `true`.
-    Scalar(String),
+    Text(String),
+    /// A number, or a word such as `true`.
+    Word(String),
     List(Vec<Value>),
     Object(Members),
 }
 
 impl Value {
+    /// Returns a text or a word.
+    pub(crate) fn as_str(&self) -> Option<&str> {
+        match self {
+            Self::Text(text) | Self::Word(text) => Some(text),
+            Self::List(_) | Self::Object(_) => None,
+        }
+    }
+
     pub(crate) fn is(&self, wanted: &str) -> bool {
-        matches!(self, Self::Scalar(text) if text == wanted)
+        self.as_str() == Some(wanted)
+    }
+
+    /// Returns this text or word, or those of this list.
+    pub(crate) fn texts(&self) -> Vec<&str> {
+        match self {
+            Self::List(values) => values.iter().filter_map(Self::as_str).collect(),
+            Self::Text(_) | Self::Word(_) | Self::Object(_) => self.as_str().into_iter().collect(),
+        }
+    }
+
+    /// Converts the value to JSON. Blocks of the same name become one object.
+    pub(crate) fn json(&self) -> Json {
+        match self {
+            Self::Text(text) => text.as_str().into(),
+            Self::Word(word) => word.parse().unwrap_or_else(|_| word.as_str().into()),
+            Self::List(values) if self.objects().is_empty() => values.iter().map(Self::json).collect(),
+            Self::List(_) | Self::Object(_) => {
+                let mut object = Map::new();
+                for (name, value) in self.objects().into_iter().flatten() {
+                    match (object.get_mut(name), value.json()) {
+                        (Some(Json::Object(known)), Json::Object(more)) => known.extend(more),
+                        (_, value) => _ = object.insert(name.clone(), value),
+                    }
+                }
+                Json::Object(object)
+            }
+        }
     }
 
     /// Returns this object, or those of this list. Consul accepts both for a block.
     pub(crate) fn objects(&self) -> Vec<&Members> {
         match self {
-            Self::Scalar(_) => Vec::new(),
+            Self::Text(_) | Self::Word(_) => Vec::new(),
             Self::List(values) => values.iter().flat_map(Self::objects).collect(),
             Self::Object(members) => vec![members],
         }
     }
 }
 
+/// Returns a member. Consul ignores the case of its own names.
+pub(crate) fn member<'m>(members: &'m Members, name: &str) -> Option<&'m Value> {
+    members.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+}
+
 /// Returns the text of a member.
 pub(crate) fn scalar<'m>(members: &'m Members, name: &str) -> Option<&'m str> {
-    members.iter().find_map(|(known, value)| match value {
-        Value::Scalar(text) if known == name => Some(text.as_str()),
-        Value::Scalar(_) | Value::List(_) | Value::Object(_) => None,
-    })
+    member(members, name)?.as_str()
 }
 
 pub(crate) fn parse(text: &str) -> anyhow::Result<Members> {
@@ -100,7 +139,7 @@ impl Parser<'_> {
         if depth > DEPTH_MAX {
             bail!("blocks are nested too deeply");
         }
-        let name = self.scalar()?.to_lowercase();
+        let name = if self.takes("\"") { self.quoted()? } else { self.word()? };
         let value = if self.takes("=") || self.takes(":") || self.rest.starts_with('{') {
             self.value(depth)?
         } else {
@@ -117,10 +156,13 @@ impl Parser<'_> {
             return self.members(true, depth + 1).map(Value::Object);
         }
         if self.takes("<<") {
-            return self.heredoc().map(Value::Scalar);
+            return self.heredoc().map(Value::Text);
+        }
+        if self.takes("\"") {
+            return self.quoted().map(Value::Text);
         }
         if !self.takes("[") {
-            return self.scalar().map(Value::Scalar);
+            return self.word().map(Value::Word);
         }
         let mut values = Vec::new();
         while !self.takes("]") {
@@ -143,10 +185,7 @@ impl Parser<'_> {
         bail!("a text that begins with << is not closed")
     }
 
-    fn scalar(&mut self) -> anyhow::Result<String> {
-        if self.takes("\"") {
-            return self.quoted();
-        }
+    fn word(&mut self) -> anyhow::Result<String> {
         let is_part = |next: char| next.is_alphanumeric() || matches!(next, '_' | '-' | '+' | '.');
         let (word, after) = self.rest.split_at(self.rest.find(|next| !is_part(next)).unwrap_or(self.rest.len()));
         if word.is_empty() {
@@ -161,9 +200,9 @@ impl Parser<'_> {
         while let Some((at, next)) = characters.next() {
             match next {
                 '"' => {
-                    let text = self.rest[..at].to_owned();
+                    let quoted = format!("\"{}\"", self.rest[..at].replace('\t', "\\t"));
                     self.rest = &self.rest[at + 1..];
-                    return Ok(text);
+                    return serde_json::from_str(&quoted).map_err(|_| anyhow!("a text has an unknown escape"));
                 }
                 '\\' => _ = characters.next(),
                 '\n' => break,
@@ -180,12 +219,19 @@ mod tests {
 
     #[test]
     fn hcl_and_json_give_the_same_members() {
-        let json = parse(r#"{"A": {"b": {"c": [-1, "x\"y", true]}}, "d": "two\n"}"#).unwrap();
+        let json = parse(r#"{"a": {"b": {"c": [-1, "x\"y", true]}}, "d": "two\n"}"#).unwrap();
         let hcl =
             parse("# one\na \"b\" { /* two */ c = [-1, \"x\\\"y\", true,] }, // three\n\"d\" = \"two\\n\"").unwrap();
         assert_eq!(json, hcl);
         assert_eq!(scalar(&parse("a = <<-END\n x }\n  END\nb = 1").unwrap(), "a"), Some(" x }\n"));
         assert_eq!(parse(" ").unwrap(), []);
+    }
+
+    #[test]
+    fn json_keeps_the_types_and_the_case_of_names_and_merges_blocks() {
+        let text = r#"port = 80 id = "80" meta = [{ Rack = "a\"b" }] header "A" { x = true } header "B" { y = [] }"#;
+        let expected = r#"{"header":{"A":{"x":true},"B":{"y":[]}},"id":"80","meta":{"Rack":"a\"b"},"port":80}"#;
+        assert_eq!(Value::Object(parse(text).unwrap()).json(), expected.parse::<Json>().unwrap());
     }
 
     #[test]

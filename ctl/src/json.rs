@@ -12,6 +12,11 @@ pub(crate) fn elements<'v>(object: &'v Value, member: &str) -> &'v [Value] {
     object[member].as_array().map_or(&[], Vec::as_slice)
 }
 
+/// Returns only the given members of an object.
+pub(crate) fn only(object: &Value, members: &[&str]) -> Value {
+    Value::Object(members.iter().filter_map(|name| Some(((*name).to_owned(), object.get(name)?.clone()))).collect())
+}
+
 /// Returns the value without its empty members, or `None` if nothing is left. Versions differ in which empty members they write.
 pub(crate) fn essence(value: &Value) -> Option<Value> {
     let is_empty = match value {

@@ -38,7 +38,7 @@ use crate::{
     exit::{Exit, Stopped},
     output::{Output, ReaderGone},
 };
-use std::{cell::Cell, process::ExitCode};
+use std::process::ExitCode;
 
 fn main() -> ExitCode {
     if complete::answer(args::command) {
@@ -76,7 +76,7 @@ async fn run(args: Args, output: Output) -> Exit {
         return Exit::Usage;
     }
     let client = Client::new(servers, args.global.timeout).named_by(source);
-    let context = Context { client, output, has_told_of_nodes: Cell::new(false) };
+    let context = Context::new(client, output);
     let done = tokio::select! {
         done = Box::pin(cmd::run(args.command, args::command(), &context)) => done,
         never = waiting::tell(&context) => match never {},

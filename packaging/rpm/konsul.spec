@@ -105,9 +105,9 @@ exit 0
 if [ "$1" -eq 0 ]; then
   if [ -d /run/systemd/system ]; then
     # All units stop together, because a remaining socket would start the service again.
-    systemctl stop %{units} konsul-archive.service konsul-notify.service || :
+    systemctl stop %{units} konsul-archive.service konsul-notify.service konsul-migrate.service || :
   fi
-  systemctl --no-reload disable %{units} konsul-archive.service || :
+  systemctl --no-reload disable %{units} konsul-archive.service konsul-migrate.service || :
 fi
 exit 0
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bats
-# The package on a host with Consul: it leaves Consul untouched, runs beside it, and replaces it, as the runbook about migration describes.
+# The package on a host with Consul: it leaves Consul untouched, and replaces a single server without access control.
 # `scripts/test hosts` runs it.
 # The tests depend on each other and run in this order.
 
@@ -10,13 +10,12 @@ setup_file() {
   . "$BATS_TEST_DIRNAME/../../scripts/lib/consul.bash"
   export HOSTS=1
   hosts_up kb
-  export PAGE=$REPO/runbooks/migrate-from-consul.md
   install --mode=0755 "$(consul_program "$REPO")" "$HOSTS_DIR/1/root/usr/bin/consul"
   cat >"$HOSTS_DIR/1/root/etc/systemd/system/consul.service" <<END
 [Unit]
 After=network-online.target
 [Service]
-ExecStart=/usr/bin/consul agent -server -bootstrap-expect=1 -data-dir=/var/lib/consul -bind=$(address 1)
+ExecStart=/usr/bin/consul agent -server -bootstrap-expect=1 -data-dir=/var/lib/consul -bind=$(address 1) -hcl='performance { raft_multiplier = 1 }'
 [Install]
 WantedBy=multi-user.target
 END
@@ -33,14 +32,6 @@ reboot() {
   # PID 1 may be gone before it answers.
   on 1 systemctl reboot || true
   wait_until "host 1 has rebooted" 90 has_rebooted 1 "$before"
-}
-
-# Runs the code block of the page that contains the line $1.
-type_block() {
-  local block
-  block=$(awk -v line="$1" '/^```/ { if (is_it) exit; text = ""; is_it = 0; next } { text = text $0 "\n" } $0 == line { is_it = 1 } END { if (is_it) printf "%s", text }' "$PAGE")
-  [[ -n $block ]] || { echo "the page has no line: $1" >&2; return 1; }
-  on 1 bash -euo pipefail -c "$block"
 }
 
 @test "the package starts nothing on a host of Consul, which goes on, after a reboot, too" {
@@ -63,33 +54,33 @@ type_block() {
   consul_serves
 }
 
-@test "with the configuration of the runbook both run, after a reboot, too" {
-  # shellcheck disable=SC2016 # the marks of a block
-  sed --quiet '/^```toml$/,/^```$/{/^```/!p}' "$PAGE" >"$HOSTS_DIR/1/root/etc/konsul/konsul.toml"
-  type_block "export KONSUL_HTTP_ADDR=http://127.0.0.1:18500"
-  wait_until "Konsul answers" 30 is_alive 1
-  # Although the cluster was formed without sudo, only root can administer it.
-  on 1 konsulctl --server http://127.0.0.1:18500 cluster init
+@test "a prepared host runs both, after a reboot, too" {
+  on 1 consul services register -name=web -port=80
+  on 1 konsulctl migrate prepare
   run on 1 konsulctl --server http://127.0.0.1:18500 cluster generate-token
   [[ $status -eq 1 && $output == *"run it there with sudo"* ]]
-  on 1 konsulctl cluster generate-token
-  wait_until "Konsul serves" 30 on 1 konsulctl --server http://127.0.0.1:18500 kv put color blue
-  on 1 consul services register -name=web -port=80
-  on 1 konsulctl services import http://127.0.0.1:8500
-  [[ $(on 1 konsulctl services web) == *"n1-consul"* ]]
   reboot
   wait_until "Consul serves" 60 consul_serves
-  wait_until "Konsul serves" 60 on 1 konsulctl --server http://127.0.0.1:18500 kv put color green
+  wait_until "Konsul has the service" 60 on 1 konsulctl --server http://127.0.0.1:18500 services web --passing
 }
 
-@test "when Consul goes, Konsul gets the usual ports" {
-  type_block "sudo systemctl disable --now consul"
-  wait_until "Konsul has Consul's port" 60 on 1 konsulctl --server http://127.0.0.1:8500 kv put color red
+@test "a single server is replaced, comes back, and is replaced again" {
+  on 1 consul kv put color blue
+  on 1 konsulctl migrate switch
+  [[ $(on 1 konsulctl --server http://127.0.0.1:8500 kv get color) == blue ]]
+  on 1 consul kv put color green
+  on 1 konsulctl migrate back
+  consul_serves
+  [[ $(on 1 consul kv get color) == green ]]
+  on 1 consul kv put color red
+  on 1 konsulctl migrate switch
   reboot
-  wait_until "Konsul has Consul's port" 60 on 1 konsulctl --server http://127.0.0.1:8500 kv get color
+  wait_until "Konsul has Consul's port" 60 on 1 konsulctl --server http://127.0.0.1:8500 cluster leader
+  [[ $(on 1 consul catalog services) == *web* && $(on 1 systemctl is-active consul.service) == inactive ]]
 }
 
 @test "an upgrade from 0.1.0 disables Konsul if Consul is enabled, but not on a member" {
+  on 1 systemctl disable --now konsul-migrate.service
   on 1 systemctl enable consul.service
   # A member that runs, and one that is stopped.
   run on 1 /usr/lib/konsul/beside-consul --upgrade

@@ -37,6 +37,7 @@ declare -A NEEDS=(
   [release]="$PACKS bats jq ip python3 curl gpg zstd apt-ftparchive createrepo_c dnf cmark-gfm mandoc update-ca-certificates umoci"
 )
 NEEDS[typed]=${NEEDS[hosts]}
+NEEDS[migrate]=${NEEDS[hosts]}
 NEEDS[cluster]=${NEEDS[faults]}
 # The Debian packages of the programs that have another name.
 declare -A PACKAGE_OF=(
@@ -103,7 +104,7 @@ step_shellcheck() {
 step_python() {
   local scripts ruff mypy
   local typed=(scripts/bench-{agents,fleet} scripts/lib/*.py daemon/tests/clients/{consul_differential.py,differential})
-  typed+=(packaging/tests/application.py)
+  typed+=(packaging/tests/{application,consul_clients}.py)
   mapfile -t scripts < <(grep -lrs --exclude-dir=node_modules '^#!.*python3$' scripts grafana packaging runbooks daemon/tests)
   # shellcheck source=/dev/null
   . scripts/lib/moto.bash && ruff=$(python_environment "$PWD" ruff==0.17.8) && mypy=$(python_environment "$PWD" mypy==2.5.0) &&
@@ -133,7 +134,7 @@ step_grafana() {
     node grafana/tests/schema.mjs grafana/dashboards/*.json &&
     in_own_network grafana/tests/live.py
 }
-# One runbook describes the migration from Consul. If Consul cannot be fetched, that page is skipped.
+# One runbook describes how to leave for Consul. If Consul cannot be fetched, that page is skipped.
 step_runbooks() {
   # shellcheck source=/dev/null
   . scripts/lib/consul.bash && { consul_program "$PWD" >/dev/null || true; } &&
@@ -223,3 +224,4 @@ on_hosts() {
 }
 step_hosts() { on_hosts packaging/tests/{hosts,packages,agents,beside,ansible,image}.bats; }
 step_typed() { on_hosts packaging/tests/runbooks.bats; }
+step_migrate() { on_hosts packaging/tests/migrate.bats; }

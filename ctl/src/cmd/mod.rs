@@ -102,7 +102,7 @@ pub(crate) enum Command {
     /// Upgrade the nodes one after the other, and finalize the upgrade
     #[command(subcommand)]
     Upgrade(upgrade::Upgrade),
-    /// Prepare the move from Consul
+    /// Replace Consul in place, without changing its clients
     #[command(subcommand)]
     Migrate(migrate::Migrate),
     /// Find problems of this host and its cluster, and show what to do about them
@@ -159,7 +159,7 @@ pub(crate) async fn run(command: Command, whole: clap::Command, context: &Contex
         Command::Autopilot(autopilot) => autopilot::run(autopilot, context).await,
         Command::Operator(operator) => operator::run(operator, context).await,
         Command::Upgrade(upgrade) => upgrade::run(upgrade, context).await,
-        Command::Migrate(migrate) => migrate::run(&migrate, context).await,
+        Command::Migrate(migrate) => Box::pin(migrate::run(&migrate, context)).await,
         Command::Recover(recover) => recover::run(recover, context).await,
         Command::Snapshot(snapshot) => snapshot::run(snapshot, context).await,
         Command::Health(health) => node::run_health(&health, context).await,

@@ -27,6 +27,10 @@ pub(super) fn files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
             Some(error) => mistakes.push(Problem::in_section(section, chain(&error))),
         }
     }
+    if let Err(error) = config.http.default_token() {
+        let list = if error.kind() == ErrorKind::PermissionDenied { &mut warnings } else { &mut mistakes };
+        list.push(Problem::in_section("http", format!("read default_token_file: {error}")));
+    }
     if mistakes.is_empty() { Ok(warnings) } else { Err(mistakes) }
 }
 

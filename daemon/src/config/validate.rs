@@ -335,6 +335,7 @@ impl Check<'_> {
             shutdown_grace: self.get(&keys::HTTP_SHUTDOWN_GRACE),
             strict_paths: self.get(&keys::HTTP_STRICT_PATHS),
             ui: self.get(&keys::HTTP_UI),
+            default_token_file: self.get(&keys::HTTP_DEFAULT_TOKEN_FILE),
             limits: self.http_limits(),
         }
     }

@@ -14,8 +14,11 @@ use crate::http::proxy::pending::PendingChanges;
 use crate::issuer::Issuer;
 use crate::metrics::{Metrics, Refused};
 use crate::raft::{Consensus, Consistency};
+use crate::text_file;
 use crate::tls::ClientTlsConfig;
 use crate::upstream::Upstream;
+use hyper::header::HeaderValue;
+use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -47,8 +50,21 @@ pub struct HttpConfig {
     pub strict_paths: bool,
     /// Serve the web page at `/ui/`.
     pub ui: bool,
+    /// The file with the token for requests that have none.
+    pub default_token_file: Option<PathBuf>,
     /// The settings that can change while the node runs.
     pub limits: HttpLimits,
+}
+
+impl HttpConfig {
+    /// Reads the token for requests that have none.
+    pub fn default_token(&self) -> io::Result<Option<HeaderValue>> {
+        let Some(path) = &self.default_token_file else { return Ok(None) };
+        let token = HeaderValue::from_str(text_file::read(path)?.trim()).ok().filter(|token| !token.is_empty());
+        let mut token = token.ok_or_else(|| io::Error::other("it does not consist of one token"))?;
+        token.set_sensitive(true);
+        Ok(Some(token))
+    }
 }
 
 /// The port for clients that use TLS.
@@ -98,6 +114,8 @@ pub struct Host {
     pub datacenter: Datacenter,
     /// The settings that can change while the node runs.
     pub limits: LiveLimits,
+    /// The token for requests that have none.
+    pub default_token: Option<HeaderValue>,
     /// The name of this node.
     pub node_name: String,
     /// The domain of the names of services; `None`: this node answers no DNS queries.

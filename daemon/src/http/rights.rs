@@ -42,6 +42,10 @@ pub(crate) fn who(client: &Client, query: &QueryString<'_>, headers: &HeaderMap)
 
 /// Returns the token that a client sends. The first one counts, in the order parameter, header, bearer token, even if it is invalid.
 pub(crate) fn token<'a>(query: &'a QueryString<'_>, headers: &'a HeaderMap) -> Option<&'a [u8]> {
+    sent_token(query, headers).filter(|token| *token != ANYBODY)
+}
+
+fn sent_token<'a>(query: &'a QueryString<'_>, headers: &'a HeaderMap) -> Option<&'a [u8]> {
     let header = || headers.get(TOKEN).map(|value| value.as_bytes());
     let bearer = || {
         let value = headers.get(AUTHORIZATION)?.as_bytes();
@@ -49,9 +53,24 @@ pub(crate) fn token<'a>(query: &'a QueryString<'_>, headers: &'a HeaderMap) -> O
         scheme.eq_ignore_ascii_case(BEARER).then(|| token.trim_ascii())
     };
     let given = |token: &&[u8]| !token.is_empty();
-    let token =
-        query.first("token").filter(given).or_else(|| header().filter(given)).or_else(|| bearer().filter(given));
-    token.filter(|token| *token != ANYBODY)
+    query.first("token").filter(given).or_else(|| header().filter(given)).or_else(|| bearer().filter(given))
+}
+
+/// Returns the headers with the default token of this host, if the request needs it. The clients of an agent have that of the agent.
+pub(crate) fn with_default_token(
+    host: &Host,
+    client: &Client,
+    query: &QueryString<'_>,
+    headers: &HeaderMap,
+) -> Option<Box<HeaderMap>> {
+    let token = host.default_token.as_ref()?;
+    if matches!(client, Client::Local(_) | Client::Agent(_)) || sent_token(query, headers).is_some() {
+        return None;
+    }
+    // On the heap, so that the futures of other requests stay small.
+    let mut headers = Box::new(headers.clone());
+    headers.insert(TOKEN, token.clone());
+    Some(headers)
 }
 
 /// Returns the hash by which the state identifies a secret.
@@ -65,7 +84,13 @@ pub(crate) fn right(acl: Acl) -> Option<(Resource, Level)> {
         Acl::Read(resource) => (resource, Level::Read),
         Acl::Write(resource) => (resource, Level::Write),
         Acl::Management => (Resource::Acl, Level::Write),
-        Acl::Nothing | Acl::AgentHost | Acl::OwnToken | Acl::Operations | Acl::CatalogRead | Acl::CatalogWrite => {
+        Acl::Nothing
+        | Acl::AgentHost
+        | Acl::Administrator
+        | Acl::OwnToken
+        | Acl::Operations
+        | Acl::CatalogRead
+        | Acl::CatalogWrite => {
             return None;
         }
     };
@@ -114,6 +139,9 @@ impl Context {
     pub(crate) async fn admit(&self, route: &Route, request: &ApiRequest<'_>) -> Result<Index, ApiError> {
         if route.acl == Acl::AgentHost && request.client.agent().is_none() {
             return Err(ApiError::forbidden("only an agent may send this request"));
+        }
+        if route.acl == Acl::Administrator && matches!(request.client, Client::Remote(_) | Client::Encrypted(..)) {
+            return Err(only_for_administrators(&self.host, "do this", ""));
         }
         let Some((resource, level)) = right(route.acl) else { return Ok(Index::ZERO) };
         // During an outage, operators must be able to see the condition of the cluster.

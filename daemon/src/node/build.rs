@@ -19,6 +19,7 @@ use crate::raft::RaftConfig;
 use crate::raft_types::NodeInfo;
 use crate::storage::Identity;
 use crate::tls::{Tls, TlsError};
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -176,8 +177,9 @@ pub(super) fn host(
     metrics: &Metrics,
     clock: Clock,
     listening: Vec<Listening>,
-) -> Host {
-    Host {
+) -> io::Result<Host> {
+    Ok(Host {
+        default_token: config.http.default_token()?,
         metrics: metrics.clone(),
         config: config.http.clone(),
         datacenter: Datacenter::new(config.cluster.datacenter.clone(), config.http.datacenter.clone()),
@@ -187,7 +189,7 @@ pub(super) fn host(
         listening: listening.into(),
         work_dir: config.storage.data_dir.join("tmp"),
         clock,
-    }
+    })
 }
 
 /// Returns the agent of this host, and the task that carries out its checks.

@@ -227,8 +227,9 @@ class Plan(WithBoth):
         config = self.scratch / "consul.json"
         for what in ("1 key", "host db1", "service db on db1", "check ping on db1", f"datacenter in {config}"):
             self.assertIn(what, plan["comes_along"])
+        self.assertTrue(any(what.startswith('session "leader"') for what in plan["comes_along"]))
         self.assertIn("dev in the command line", plan["not_needed"])
-        for start in ("key kkk", 'session "leader"', "intention web => db", "service-defaults db"):
+        for start in ("key kkk", "intention web => db", "service-defaults db"):
             self.assertTrue(any(what.startswith(start) for what in plan["stays_behind"]), start)
 
         left = self.copy("acl", old, self.new, code=1)["subjects"] + self.copy("services", old, self.new)["subjects"]

@@ -90,7 +90,7 @@ fn count(listed: &str) -> usize {
 
 /// Routes for programs: for the web page, for registration and discovery by Consul's clients and Prometheus, for signed tokens and their keys, and for hosts
 /// without a server. konsulctl has its own commands for users, which use some of these routes.
-const OF_PROGRAMS: [&str; 13] = [
+const OF_PROGRAMS: [&str; 14] = [
     "/.well-known/",
     "/v1/acl/list",
     "/v1/agent/",
@@ -100,6 +100,8 @@ const OF_PROGRAMS: [&str; 13] = [
     "/v1/event/",
     "/v1/health/",
     "/v1/internal/agent/",
+    // packaging/tests/migrate.bats covers these, because they need Consul and systemd.
+    "/v1/internal/migration/",
     "/v1/prometheus/",
     "/v1/query",
     "/v1/session/",

@@ -1,108 +1,55 @@
-//! `konsulctl migrate`: the move from Consul.
+//! `konsulctl migrate`: replaces Consul in place. daemon/docs/internals/migration.md describes the protocol.
+//!
+//! `prepare` leaves a service on each host (`host`). `switch` and `back` only request an attempt in the cluster's `record`, and watch it.
+//! The service of one server conducts the attempt (`attempt`), and those of all hosts follow its steps.
 
-mod configuration;
-mod definitions;
-mod objects;
-mod settings;
+mod attempt;
+mod consul;
+mod host;
+mod plan;
+mod prepare;
+mod record;
+mod request;
+mod status;
 
-use crate::{
-    cmd::transfer::{self, Forecast, Item, Verdict},
-    context::Context,
-    exit::Exit,
-    output::counted,
-    server::Server,
-};
-use konsul_api::{number::to_u64, text::shown_name};
-use serde::Serialize;
-use std::path::PathBuf;
+use crate::{context::Context, exit::Exit, journal};
+use host::Installation;
 
 /// `konsulctl migrate …`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Migrate {
     /// Show what of a running Consul comes along, and what stays behind
-    Plan(Plan),
-}
-
-/// `konsulctl migrate plan`.
-#[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Reads the objects of Consul's cluster, and the command line and configuration files of the Consul \
-                  agent on this host. Each object and each setting comes along, is not needed, or stays behind. The \
-                  command changes nothing, prints no secrets, and needs no running Konsul. Run it on each host whose \
-                  configuration differs.\n\n\
-                  Exit code 7 if something stays behind, and 3 if the token may not read everything.\n\n\
-                  Examples:\n  sudo konsulctl migrate plan --token-file consul.token\n  \
-                  konsulctl migrate plan http://consul.example:8500 --config ./consul.d --json"
-)]
-pub(crate) struct Plan {
-    /// A server or an agent of Consul
-    #[arg(value_name = "URL", default_value = "http://127.0.0.1:8500")]
-    from: Server,
-    /// File with a management token of Consul; `-` reads stdin [default: the token in the environment]
-    #[arg(long, value_name = "FILE")]
-    token_file: Option<String>,
-    /// Read this file or directory of Consul's configuration, and not that of the running agent; may be repeated
-    #[arg(long, value_name = "PATH")]
-    config: Vec<PathBuf>,
-}
-
-/// The objects and settings, by their verdicts.
-#[derive(Debug, Default, Serialize)]
-struct Verdicts {
-    comes_along: Vec<Line>,
-    not_needed: Vec<Line>,
-    stays_behind: Vec<Line>,
-}
-
-#[derive(Debug, Serialize)]
-struct Line {
-    what: String,
-    /// How it comes along, or why it does not.
-    detail: String,
+    Plan(plan::Plan),
+    /// Set up Konsul beside Consul on this host; clients notice nothing
+    Prepare(prepare::Prepare),
+    /// Show how far each host is, and where Consul and Konsul differ
+    #[command(after_help = "Run it on a server. It changes nothing.\n\nExamples:\n  sudo konsulctl migrate status")]
+    Status,
+    /// Give Konsul the data and the ports of Consul, on all hosts
+    Switch(request::Switch),
+    /// Give Consul the data and its ports again, on all hosts
+    Back(request::Back),
+    /// Carry out the switch and the way back on this host; konsul-migrate.service runs this command
+    #[command(after_help = "Examples:\n  systemctl status konsul-migrate")]
+    Follow,
 }
 
 pub(crate) async fn run(migrate: &Migrate, context: &Context) -> anyhow::Result<Exit> {
-    let Migrate::Plan(args) = migrate;
-    let documents = if args.config.is_empty() { configuration::of_agents()? } else { configuration::at(&args.config)? };
-    let source = transfer::source(&args.from, args.token_file.as_deref(), context)?;
-    let mut items = Box::pin(objects::forecast(&source, &args.from)).await?;
-    items.extend(documents.iter().flat_map(settings::forecast));
-    let verdicts = Verdicts::of(items);
-    context.output.result(&verdicts, || verdicts.in_words())?;
-    Ok(if verdicts.stays_behind.is_empty() { Exit::Done } else { Exit::Partial })
-}
-
-impl Verdicts {
-    fn of(items: Vec<Forecast>) -> Self {
-        let mut verdicts = Self::default();
-        for Item { what, verdict } in items {
-            match verdict {
-                Verdict::ComesAlong(detail) => verdicts.comes_along.push(Line { what, detail }),
-                Verdict::NotNeeded(detail) => verdicts.not_needed.push(Line { what, detail }),
-                Verdict::StaysBehind(detail) => verdicts.stays_behind.push(Line { what, detail }),
+    // The environment of an operator usually names Consul.
+    let konsul = &Context::new(host::konsul(), context.output);
+    match migrate {
+        Migrate::Plan(args) => Box::pin(plan::run(args, context)).await,
+        Migrate::Prepare(args) => Box::pin(prepare::run(args, konsul)).await,
+        Migrate::Status => Box::pin(status::run(konsul)).await,
+        Migrate::Switch(args) => Box::pin(request::switch(args, konsul)).await,
+        Migrate::Back(args) => Box::pin(request::back(args, konsul)).await,
+        Migrate::Follow => {
+            journal::connect("migrate");
+            let installation = Installation::load()?;
+            tokio::select! {
+                failed = Box::pin(host::follow(&installation, konsul)) => match failed? {},
+                never = Box::pin(attempt::watch(&installation, konsul)), if installation.is_server => match never {},
             }
-        }
-        verdicts
-    }
-
-    /// Lists what stays behind last, where it remains on the screen.
-    fn in_words(&self) -> String {
-        let groups = [
-            ("Comes along", &self.comes_along),
-            ("Not needed", &self.not_needed),
-            ("Stays behind", &self.stays_behind),
-        ];
-        let mut text = String::new();
-        for (heading, lines) in groups.into_iter().filter(|(_, lines)| !lines.is_empty()) {
-            text.push_str(&format!("{heading}:\n"));
-            for Line { what, detail } in lines {
-                text.push_str(&format!("  {}: {detail}\n", shown_name(what.as_bytes())));
-            }
-            text.push('\n');
-        }
-        match self.stays_behind.len() {
-            0 => text + "Nothing stays behind.",
-            count => format!("{text}The move would leave {} behind.", counted(to_u64(count), "item")),
         }
     }
 }

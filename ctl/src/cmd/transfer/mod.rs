@@ -1,4 +1,4 @@
-//! The parts that all imports and `migrate plan` share.
+//! The parts that all imports and `migrate` share.
 //!
 //! An import has three steps. It reads the source into an inventory, gives each object a verdict without any I/O, and then writes the
 //! objects that come along. Its report names all others. `migrate plan` shows the verdicts instead of writing.

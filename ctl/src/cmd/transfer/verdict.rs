@@ -41,6 +41,13 @@ impl Forecast {
 }
 
 impl<T> Item<T> {
+    /// Returns the line for a report if it stays behind.
+    pub(crate) fn loss(self) -> Option<String> {
+        let mut report = Report::default();
+        report.admit(&self.what, self.verdict);
+        report.left.pop()
+    }
+
     pub(crate) fn not_needed(what: impl Into<String>, why: impl Into<String>) -> Self {
         Self { what: what.into(), verdict: Verdict::NotNeeded(why.into()) }
     }

@@ -3,6 +3,7 @@
 
 use crate::go_format::duration as go;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -119,6 +120,20 @@ impl Job {
     pub fn decode(text: &str) -> Option<Job> {
         serde_json::from_str(text).ok()
     }
+
+    /// Returns the members of a check that define this job, with Consul's names. Some of them may be empty.
+    pub fn definition(&self) -> Value {
+        let duration = |duration: Duration| (!duration.is_zero()).then(|| go::text(duration));
+        let mut definition = self.probe.definition();
+        definition["Interval"] = duration(self.interval).into();
+        definition["Timeout"] = duration(self.timeout).into();
+        definition["DeregisterCriticalServiceAfter"] = duration(self.deregister_after).into();
+        definition["SuccessBeforePassing"] = self.thresholds.success_before_passing.into();
+        definition["FailuresBeforeWarning"] = self.thresholds.failures_before_warning.into();
+        definition["FailuresBeforeCritical"] = self.thresholds.failures_before_critical.into();
+        definition["OutputMaxSize"] = self.output_bytes_max.into();
+        definition
+    }
 }
 
 impl Probe {
@@ -134,6 +149,32 @@ impl Probe {
             Probe::Script { .. } => "script",
             Probe::Alias { .. } => "alias",
             Probe::Unit { .. } => "unit",
+        }
+    }
+
+    fn definition(&self) -> Value {
+        let with_tls = |mut definition: Value, flag: &str, tls: &Option<Tls>| {
+            definition[flag] = tls.is_some().into();
+            definition["TLSSkipVerify"] = tls.as_ref().map(|tls| tls.skip_verify).into();
+            definition["TLSServerName"] = tls.as_ref().map(|tls| tls.server_name.as_str()).into();
+            definition
+        };
+        match self {
+            Probe::Ttl(ttl) => json!({ "TTL": go::text(*ttl) }),
+            Probe::Http(http) => json!({ "HTTP": http.url, "Method": http.method, "Header": http.header,
+                "Body": http.body, "TLSSkipVerify": http.tls_skip_verify, "TLSServerName": http.tls_server_name,
+                "DisableRedirects": http.disable_redirects }),
+            Probe::Tcp { address, tls } => with_tls(json!({ "TCP": address }), "TCPUseTLS", tls),
+            Probe::H2Ping { address, tls } => with_tls(json!({ "H2PING": address }), "H2PingUseTLS", tls),
+            Probe::Udp { address } => json!({ "UDP": address }),
+            Probe::Grpc { address, service, tls, tls_skip_verify, tls_server_name } => {
+                let target = if service.is_empty() { address.clone() } else { format!("{address}/{service}") };
+                json!({ "GRPC": target, "GRPCUseTLS": tls, "TLSSkipVerify": tls_skip_verify,
+                    "TLSServerName": tls_server_name })
+            }
+            Probe::Script { args } => json!({ "ScriptArgs": args }),
+            Probe::Alias { node, service_id } => json!({ "AliasNode": node, "AliasService": service_id }),
+            Probe::Unit { unit } => json!({ "OSService": unit }),
         }
     }
 }

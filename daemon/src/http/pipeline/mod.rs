@@ -22,7 +22,7 @@ use crate::http::protocol::upload::{BodyRest, Upload};
 use crate::http::protocol::{gzip, path};
 use crate::http::read::large::{PIECE_BYTES, Workers};
 use crate::http::rights;
-use crate::http::route::{DC, Errors, Handler, Method as RouteMethod, Reads, Route, Writes};
+use crate::http::route::{Acl, DC, Errors, Handler, Method as RouteMethod, Reads, Route, Writes};
 use crate::http::router::{self, Found, Names, ROUTES};
 use crate::http::routes::agent::change;
 use crate::http::routes::cluster::entry;
@@ -205,7 +205,8 @@ async fn respond(
             let Host { datacenter, node_name, .. } = node.host();
             let node_name = client.agent().map_or(node_name.as_str(), |host| &host.name);
             let datacenter = &datacenter.name();
-            let (uri, headers) = (&parts.uri, &parts.headers);
+            let with_token = rights::with_default_token(node.host(), client, &query, &parts.headers);
+            let (uri, headers) = (&parts.uri, with_token.as_deref().unwrap_or(&parts.headers));
             let asker = Caller::of(rights::who(client, &query, headers));
             let mut request = ApiRequest { client, asker, uri, headers, rest, query, datacenter, node_name, options };
             let answered = dispatch(node, route, &mut request, body).await;
@@ -378,6 +379,10 @@ async fn without_server(
     // By these requests the host acts for itself, so its clients must not send them in its name.
     if route.template().starts_with(OF_AGENTS) {
         return Err(ApiError::forbidden("only the host itself may send this request"));
+    }
+    // A server cannot distinguish the clients of an agent.
+    if route.acl == Acl::Administrator && !matches!(request.client, Client::Local(_)) {
+        return Err(rights::only_for_administrators(&agent.host, "do this", ""));
     }
     match route.handler {
         Handler::Process(answer) => answer(NodeState::Agent(agent), request),

@@ -87,6 +87,8 @@ pub enum Acl {
     Nothing,
     /// The connection of a host without a server. Other clients cannot use the route.
     AgentHost,
+    /// The admin socket. An agent forwards such a request only for its own administrators.
+    Administrator,
     /// The client's own token.
     OwnToken,
     /// Depends on the operations in the body.

@@ -8,8 +8,8 @@ mod tests;
 
 use crate::http::route::{Acl, Errors, Handler, Method, Reads, Route, RouteBuilder};
 use crate::http::routes::{
-    acl, agent, agent_host, catalog, cluster, coordinate, event, health, identity, issuer, kv, operator, overview,
-    prepared_query, probes, problems, prometheus, session, snapshot, status, txn, ui,
+    acl, agent, agent_host, catalog, cluster, coordinate, event, health, identity, issuer, kv, migration, operator,
+    overview, prepared_query, probes, problems, prometheus, session, snapshot, status, txn, ui,
 };
 use hyper::Method as HttpMethod;
 use konsul_api::kv::LITERAL;
@@ -50,6 +50,7 @@ const FAMILIES: &[&[Route]] = &[
     cluster::membership::ROUTES,
     operator::raft::ROUTES,
     operator::autopilot::ROUTES,
+    migration::ROUTES,
     probes::ROUTES,
     ui::ROUTES,
     OWN,

@@ -48,7 +48,9 @@ fn every_route_except_get_declares_whether_it_writes() {
             "/v1/operator/raft/transfer-leader",
         ]
         .contains(&route.template())
-            || ["/v1/agent/", "/v1/internal/agent/"].iter().any(|family| route.template().starts_with(family));
+            || ["/v1/agent/", "/v1/internal/agent/", "/v1/internal/migration/"]
+                .iter()
+                .any(|family| route.template().starts_with(family));
         match route.method {
             Method::Get => assert_eq!(route.writes, Writes::No, "{name}"),
             Method::Put | Method::Post | Method::Delete => {

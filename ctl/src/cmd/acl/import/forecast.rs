@@ -27,7 +27,7 @@ pub(crate) async fn forecast(source: &Client) -> anyhow::Result<Vec<Forecast>> {
     let settings = Settings { is_consul: false, allows_by_default: false, ..inventory.settings.clone() };
     let plan = plan::plan(&inventory, &Destination { settings, ..Destination::default() }, now_ms());
     let items = plan::settle(plan.items, async |object: &Object| Ok(refusal(object))).await?;
-    let how = |_| "by `konsulctl acl import`".to_owned();
+    let how = |_| "unchanged".to_owned();
     Ok(items.into_iter().map(|Item { what, verdict }| Item { what, verdict: verdict.map(how) }).collect())
 }
 
@@ -54,6 +54,6 @@ fn unknown_rule(rules: &str) -> Option<String> {
     let is_known = |kind: &str| {
         UNNAMED_KINDS.contains(&kind) || NAMED_KINDS.contains(&kind.strip_suffix("_prefix").unwrap_or(kind))
     };
-    let (kind, _) = rules.iter().find(|(kind, _)| !is_known(kind))?;
+    let (kind, _) = rules.iter().find(|(kind, _)| !is_known(&kind.to_lowercase()))?;
     Some(format!("Konsul refuses the rule `{kind}`, which it does not know; remove that rule"))
 }

@@ -44,7 +44,7 @@ pub(super) struct Inventory {
     pub(super) rules: Vec<Value>,
     /// By accessor: the rules of a legacy token as the source translates them into a policy, or its reason not to.
     pub(super) legacy: BTreeMap<String, Result<String, String>>,
-    /// The accessor of the token that the source's agent uses for requests without one.
+    /// The accessor of the token that the source's agent uses for requests without one, if the import leaves it behind.
     pub(super) default_token: Option<String>,
 }
 
@@ -96,7 +96,7 @@ impl Inventory {
             methods: each(&METHOD, source).await?,
             rules: RULE.all(source).await?,
             legacy: translations(&tokens, source).await?,
-            default_token: if settings.is_consul { default_token(source).await? } else { None },
+            default_token: None,
             tokens,
             settings,
         })
@@ -162,12 +162,12 @@ async fn translations(tokens: &[Value], source: &Client) -> anyhow::Result<BTree
     Ok(translations)
 }
 
-/// Asks the agent without a token, because its configuration hides which token it then uses.
-async fn default_token(source: &Client) -> anyhow::Result<Option<String>> {
-    let anonymous = source.again().by(Some(HeaderValue::from_static("")));
+/// Returns the token that an agent of Consul uses for requests without one. Its configuration may lack it, so this asks without a token.
+pub(crate) async fn default_token(agent: &Client) -> anyhow::Result<Option<Value>> {
+    let anonymous = agent.again().by(Some(HeaderValue::from_static("")));
     match anonymous.get::<Value>("/v1/acl/token/self").await {
-        Ok(token) => Ok(Some(text(&token, "AccessorID").to_owned()).filter(|accessor| accessor != ANONYMOUS)),
-        Err(error) if error.status() == Some(403) => Ok(None),
+        Ok(token) => Ok(Some(token).filter(|token| text(token, "AccessorID") != ANONYMOUS)),
+        Err(error) if matches!(error.status(), Some(401 | 403)) => Ok(None),
         Err(error) => Err(error.into()),
     }
 }

@@ -1,23 +1,29 @@
 //! `konsulctl acl import`: copies policies, roles and tokens of a Consul cluster, so that clients keep their tokens.
 
+mod dns;
 mod forecast;
 mod inventory;
+mod mirror;
 mod plan;
+mod request;
 
+pub(crate) use dns::DnsTokens;
 pub(crate) use forecast::forecast;
+pub(crate) use inventory::default_token;
+pub(crate) use mirror::Mirror;
 
-use super::object::{METHOD, POLICY, ROLE, RULE};
 use crate::{
-    client::ApiRequest,
     cmd::transfer::{self, Item, Report},
     context::Context,
     duration::now_ms,
     exit::Exit,
+    json::text,
     server::Server,
 };
 use anyhow::Context as _;
-use inventory::{Destination, Inventory, TOKEN};
+use inventory::{Destination, Inventory};
 use plan::{Noun, Object, Plan};
+use request::request;
 use serde::Serialize;
 
 /// `konsulctl acl import`.
@@ -55,7 +61,10 @@ struct Imported {
 
 pub(super) async fn run(args: &Import, context: &Context) -> anyhow::Result<Exit> {
     let source = transfer::source(&args.from, Some(&args.token_file), context)?;
-    let inventory = Box::pin(Inventory::read(&source)).await.context("read the other cluster")?;
+    let mut inventory = Box::pin(Inventory::read(&source)).await.context("read the other cluster")?;
+    if inventory.settings.is_consul {
+        inventory.default_token = default_token(&source).await?.map(|token| text(&token, "AccessorID").to_owned());
+    }
     let destination = Destination::read(&context.client).await?;
     let done = write(plan::plan(&inventory, &destination, now_ms()), context).await?;
     context.output.result(&done, || in_words(&done))?;
@@ -84,17 +93,4 @@ async fn write(plan: Plan, context: &Context) -> anyhow::Result<Imported> {
         }
     }
     Ok(done)
-}
-
-/// Returns the request that creates the object, or replaces the one of the same name.
-async fn request(object: &Object, context: &Context) -> anyhow::Result<ApiRequest> {
-    let Object { noun, body, replaces, .. } = object;
-    match (noun, replaces) {
-        (Noun::Policy, _) => POLICY.request(body, context).await,
-        (Noun::Role, _) => ROLE.request(body, context).await,
-        (Noun::Method, _) => METHOD.request(body, context).await,
-        (Noun::Rule, _) => ApiRequest::put(RULE.one).json(body),
-        (Noun::Token, Some(accessor)) => ApiRequest::put(format!("{}/{accessor}", TOKEN.one)).json(body),
-        (Noun::Token, None) => ApiRequest::put(format!("{}?imported", TOKEN.one)).json(body),
-    }
 }

@@ -8,7 +8,7 @@ use crate::{
         acl::{ANONYMOUS, ANONYMOUS_POLICY},
         transfer::{Item, MANAGEMENT_POLICY, Verdict},
     },
-    json::{elements, essence, text},
+    json::{elements, essence, only, text},
 };
 use konsul_api::time::parse_rfc3339;
 use serde_json::{Value, json};
@@ -35,7 +35,7 @@ pub(super) enum Noun {
 
 impl Noun {
     /// Returns the members that are copied.
-    fn members(self) -> &'static [&'static str] {
+    pub(super) fn members(self) -> &'static [&'static str] {
         match self {
             Self::Policy => &["Name", "Description", "Rules", "Datacenters"],
             Self::Role => &["Name", "Description", "Policies", "ServiceIdentities", "NodeIdentities"],
@@ -276,7 +276,8 @@ impl Planner<'_> {
         if let Some(accessor) = &self.source.default_token {
             let why = format!(
                 "the other agent uses the token {accessor} for DNS and for clients without a token; here they have \
-                 only the permissions of the anonymous token. Give that token to the clients that need more"
+                 only the permissions of the anonymous token. Give that token to the clients that need more, or set \
+                 http.default_token_file"
             );
             self.plan.items.push(Item::stays_behind("default token", why));
         }
@@ -343,11 +344,6 @@ fn legacy_policy(name: &str, original: &str, translation: &Result<String, String
     }
     let body = json!({ "Name": name, "Description": "The rules of a legacy token", "Rules": rules });
     Verdict::ComesAlong(Object { noun: Noun::Policy, body, replaces: None, needs: Vec::new() })
-}
-
-/// Returns only the given members of an object.
-fn only(object: &Value, members: &[&str]) -> Value {
-    Value::Object(members.iter().filter_map(|name| Some(((*name).to_owned(), object.get(name)?.clone()))).collect())
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use crate::{
 };
 use serde_json::Value;
 
-const HOW: &str = "by `konsulctl services import`";
+const HOW: &str = "unchanged";
 
 /// Returns a verdict on each host, service, check and prepared query.
 pub(crate) async fn forecast(source: &Client) -> anyhow::Result<Vec<Forecast>> {
@@ -49,13 +49,13 @@ fn of_host(host: &Host) -> Vec<Forecast> {
         } else if check["Type"] == "docker" {
             Item::stays_behind(what, "Konsul runs no checks in containers; use a script")
         } else {
-            Item::comes_along(what, format!("its status {HOW}; it runs when its host registers it"))
+            Item::comes_along(what, HOW)
         }
     };
     host.services.iter().map(service).chain(host.checks.iter().map(check)).collect()
 }
 
-fn refusal(query: &Value) -> Option<String> {
+pub(super) fn refusal(query: &Value) -> Option<String> {
     let service = &query["Service"];
     let of_mesh = [&service["Connect"], &service["Peer"], &service["SamenessGroup"], &service["Failover"]["Targets"]];
     if of_mesh.into_iter().any(|member| essence(member).is_some()) {

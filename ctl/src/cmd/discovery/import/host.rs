@@ -89,21 +89,24 @@ impl Host {
         }
     }
 
-    /// Returns one registration for the host with its own checks, then one for each service with its checks.
-    pub(super) fn registrations(&self, mark: &str) -> Vec<Value> {
+    /// Returns one registration for the host with its own checks, then one for each service with its checks. Without a mark,
+    /// the copy does not name its origin.
+    pub(super) fn registrations(&self, mark: Option<&str>) -> Vec<Value> {
         let node = self.name();
         let checks_of = |id: &str| -> Vec<Value> {
             let copy = |check: &Value| {
                 let mut copy = check.clone();
                 copy["Node"] = node.into();
-                copy["Notes"] = format!("{} {}", text(check, "Notes"), check_mark(mark)).trim_start().into();
+                if let Some(mark) = mark {
+                    copy["Notes"] = format!("{} {}", text(check, "Notes"), check_mark(mark)).trim_start().into();
+                }
                 copy
             };
             self.checks.iter().filter(|check| text(check, "ServiceID") == id).map(copy).collect()
         };
         let marked = |row: &Value| {
             let mut meta = row["Meta"].as_object().cloned().unwrap_or_default();
-            meta.insert(IMPORTED_FROM.to_owned(), mark.into());
+            meta.extend(mark.map(|mark| (IMPORTED_FROM.to_owned(), mark.into())));
             meta
         };
         let address = text(&self.node, "Address");
@@ -155,7 +158,7 @@ mod tests {
 
     #[test]
     fn a_host_is_registered_with_its_origin_and_each_service_with_its_checks() {
-        let all = host(&["w1", "w2"], &[("serfHealth", ""), ("up", "w2")]).registrations("http://h:8500");
+        let all = host(&["w1", "w2"], &[("serfHealth", ""), ("up", "w2")]).registrations(Some("http://h:8500"));
         assert_eq!(all.len(), 3);
         assert_eq!(all[0]["NodeMeta"], json!({ "rack": "a", "imported-from": "http://h:8500" }));
         assert_eq!(all[0]["Checks"][0]["CheckID"], "serfHealth");

@@ -7,6 +7,7 @@
 mod forecast;
 mod host;
 mod inventory;
+pub(crate) mod mirror;
 mod plan;
 
 pub(crate) use forecast::forecast;
@@ -283,7 +284,7 @@ impl Importer<'_> {
                 self.deregister(&row).await?;
             }
         }
-        for registration in host.registrations(&self.mark) {
+        for registration in host.registrations(Some(&self.mark)) {
             let request = ApiRequest::put("/v1/catalog/register").json(&registration)?;
             self.context.client.ask(&request).await?;
         }

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Suffix for an imported host whose name is already taken here: that is the name of a member, which only the member may change.
 const OF_BOTH: &str = "-consul";
+pub(super) const OF_MESH: &str = "it is a part of the service mesh, which Konsul does not have";
 const HIDDEN: &str = "<hidden>";
 
 /// The current content of the receiving cluster.
@@ -66,12 +67,12 @@ pub(super) fn plan(source: &Inventory, here: &Destination) -> Plan {
         }
         for proxy in host.services.iter().filter(|service| is_of_mesh(service)) {
             let what = format!("service {} on {original}", text(proxy, "ID"));
-            plan.items.push(Item::stays_behind(what, "it is a part of the service mesh, which Konsul does not have"));
+            plan.items.push(Item::stays_behind(what, OF_MESH));
         }
         plan.items.push(Item { what, verdict: copy(host, &name, here) });
     }
     for query in &source.queries {
-        plan.items.extend(self::query(query, source, here));
+        plan.items.extend(self::query(query, &source.datacenters.own, &here.queries));
     }
     plan
 }
@@ -102,7 +103,7 @@ fn settings(source: &Inventory, here: &Destination) -> Vec<Item<Object>> {
     items
 }
 
-fn is_of_mesh(service: &Value) -> bool {
+pub(super) fn is_of_mesh(service: &Value) -> bool {
     !text(service, "Kind").is_empty()
 }
 
@@ -132,7 +133,7 @@ fn copy(host: &Host, name: &str, here: &Destination) -> Verdict<Object> {
 }
 
 /// Returns the verdict on a prepared query, and on its failover if that is lost.
-fn query(query: &Value, source: &Inventory, here: &Destination) -> Vec<Item<Object>> {
+pub(super) fn query(query: &Value, datacenter: &str, known: &[Value]) -> Vec<Item<Object>> {
     let name = text(query, "Name");
     let what = format!("prepared query {}", if name.is_empty() { text(query, "ID") } else { name });
     if !text(query, "Session").is_empty() {
@@ -142,14 +143,14 @@ fn query(query: &Value, source: &Inventory, here: &Destination) -> Vec<Item<Obje
     let mut body = json!({ "Name": name, "Token": query["Token"], "Template": query["Template"],
         "Service": query["Service"], "DNS": query["DNS"] });
     let failover = elements(&query["Service"]["Failover"], "Datacenters").iter().filter_map(Value::as_str);
-    let others: Vec<&str> = failover.filter(|name| *name != source.datacenters.own).collect();
+    let others: Vec<&str> = failover.filter(|name| *name != datacenter).collect();
     if !others.is_empty() {
         let why = format!("Konsul cannot ask {}", others.join(", "));
         items.push(Item::stays_behind(format!("failover of the {what}"), why));
     }
     body["Service"]["Failover"]["Datacenters"] = Value::Null;
     // An existing query is not replaced, because nothing shows whether it is a copy or has been changed here.
-    let known = here.queries.iter().find(|known| text(known, "Name") == name && text(known, "Session").is_empty());
+    let known = known.iter().find(|known| text(known, "Name") == name && text(known, "Session").is_empty());
     let verdict = match known {
         Some(known) if is_same_query(known, &body) => Verdict::ComesAlong(Object::KnownQuery),
         Some(_) => {
@@ -165,7 +166,7 @@ fn query(query: &Value, source: &Inventory, here: &Destination) -> Vec<Item<Obje
 }
 
 /// Compares two queries. Their tokens may be hidden, so it only matters whether they have one.
-fn is_same_query(one: &Value, other: &Value) -> bool {
+pub(super) fn is_same_query(one: &Value, other: &Value) -> bool {
     ["Template", "Service", "DNS"].iter().all(|member| essence(&one[*member]) == essence(&other[*member]))
         && text(one, "Token").is_empty() == text(other, "Token").is_empty()
 }

@@ -69,6 +69,7 @@ fn right(acl: Acl) -> String {
     match acl {
         Acl::Nothing => "none".to_owned(),
         Acl::AgentHost => "an agent".to_owned(),
+        Acl::Administrator => "an administrator of the host".to_owned(),
         Acl::OwnToken => "the token itself".to_owned(),
         Acl::Operations => "by operation".to_owned(),
         Acl::CatalogRead => "node:read, service:read".to_owned(),

@@ -106,8 +106,8 @@ fn page() -> String {
 #[test]
 fn the_page_of_the_api_describes_every_route() {
     let sections = answers::sections();
-    // Agents alone use the others.
-    for route in ROUTES.iter().filter(|route| route.acl != Acl::AgentHost) {
+    // Agents and `konsulctl migrate` alone use the others.
+    for route in ROUTES.iter().filter(|route| ![Acl::AgentHost, Acl::Administrator].contains(&route.acl)) {
         let title = heading(route);
         assert!(sections.contains_key(title.as_str()), "add \"### {title}\" with an example to docs/api.md");
     }

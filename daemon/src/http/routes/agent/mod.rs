@@ -7,6 +7,8 @@ mod host;
 mod metrics;
 mod service;
 
+pub(super) use service::described;
+
 use crate::acl::Guard;
 use crate::checks::{CheckDefinition, ChecksError, OwnRows, ServiceDefinition};
 use crate::http::change::Report;

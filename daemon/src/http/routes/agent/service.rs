@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 use tokio::time::{Instant, timeout_at};
 
 /// Converts a service to the form in which Consul's agent returns it.
-pub(super) fn described(service: &Service<'_>) -> AgentService {
+pub(crate) fn described(service: &Service<'_>) -> AgentService {
     let texts = |texts: &Vec<&str>| texts.iter().map(|text| (*text).to_owned()).collect();
     let pairs = service.meta.iter().flatten();
     let tagged = service.tagged_addresses.iter().flatten();

@@ -41,7 +41,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .acl(Acl::Write(Resource::Query))
         .params(&[DC, PRETTY])
         .body(RequestBody::json::<PreparedQuery>())
-        .handler(Handler::Member(|context, request, body| Box::pin(create(context, request, body)))),
+        .handler(Handler::Member(|context, request, body| Box::pin(create(context, request, body, Uuid::new_v4())))),
     RouteBuilder::write(Method::Put, ONE, "Replace a query")
         .acl(Acl::Write(Resource::Query))
         .params(&[QUERY, DC])
@@ -117,12 +117,11 @@ fn shown(query: PreparedQuery) -> PreparedQuery {
     PreparedQuery { token, ..query }
 }
 
-async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload, id: Uuid) -> ApiResult {
     let query = wanted(context, request, body).await?;
     if !query.id.is_empty() {
         return Err(ApiError::refused("ID must be empty when creating a new prepared query"));
     }
-    let id = Uuid::new_v4();
     let definition = body::definition(&query);
     let row = body::row(&query, id.into_bytes(), &definition);
     let may_create = |guard: &Guard, _: &View| may_write(guard, &query.name);

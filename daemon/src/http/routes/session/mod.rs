@@ -30,7 +30,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .acl(Acl::Write(Resource::Session))
         .params(&[DC, PRETTY])
         .body(RequestBody::optional_json::<NewSession>())
-        .handler(Handler::Member(|context, request, body| Box::pin(create(context, request, body)))),
+        .handler(Handler::Member(|context, request, body| Box::pin(create(context, request, body, Uuid::new_v4())))),
     RouteBuilder::write(
         Method::Put,
         "/v1/session/destroy/{session}",
@@ -77,10 +77,9 @@ fn may_write(guard: &Guard, node: &str) -> Result<(), ApiError> {
     Ok(guard.require(Resource::Session, node.as_bytes(), Level::Write)?)
 }
 
-async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload, id: Uuid) -> ApiResult {
     let body = upload::read(body, BODY_LIMIT).await?;
     let wanted = NewSession::parse(&body, request.node_name)?;
-    let id = Uuid::new_v4();
     let session = wanted.checked(id.into_bytes()).map_err(ApiError::refused)?;
     if wanted.node().eq_ignore_ascii_case(request.node_name) {
         own_node::wait(context, request.node_name).await?;

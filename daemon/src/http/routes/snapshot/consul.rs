@@ -161,7 +161,7 @@ fn refused(error: &ArchiveError) -> ApiError {
 }
 
 /// Writes the body to an unnamed file.
-pub(super) async fn receive(mut body: Upload, dir: &Path, bytes_max: u64) -> Result<File, ApiError> {
+pub(crate) async fn receive(mut body: Upload, dir: &Path, bytes_max: u64) -> Result<File, ApiError> {
     let limit = Limit { bytes_max, advice: "Raise `http.restore_bytes_max` to accept it." };
     body.check(limit)?;
     let file = unnamed_file(dir).map_err(failed("make a temporary file", dir))?;

@@ -26,7 +26,7 @@ const ENTRY_KINDS: &str = "api-gateway control-plane-request-limit exported-serv
 /// The ways in which Consul says that it lacks a feature, besides status 404.
 const ABSENT: [&str; 2] = ["must be enabled", "invalid config entry kind"];
 
-pub(super) async fn forecast(source: &Client, address: &Server) -> anyhow::Result<Vec<Forecast>> {
+pub(crate) async fn forecast(source: &Client, address: &Server) -> anyhow::Result<Vec<Forecast>> {
     // Reports a server that does not answer, or an unknown token, in the usual words.
     Datacenters::read(source).await?;
     if !source.reaches_consul().await {
@@ -41,7 +41,7 @@ pub(super) async fn forecast(source: &Client, address: &Server) -> anyhow::Resul
     let mut items = keys(source).await?;
     for session in source.list::<Value>("/v1/session/list").await? {
         let what = format!("session {} on {}", named(&session), text(&session, "Node"));
-        items.push(Item::stays_behind(what, "its client has to create it again, and loses its locks until then"));
+        items.push(Item::comes_along(what, "with its id and its locks"));
     }
     items.extend(discovery::import::forecast(source).await?);
     items.extend(acl::import::forecast(source).await?);
@@ -59,16 +59,25 @@ fn named(session: &Value) -> String {
 
 async fn keys(source: &Client) -> anyhow::Result<Vec<Forecast>> {
     let keys: Vec<String> = source.list("/v1/kv/?keys").await?;
-    let (fitting, long): (Vec<_>, Vec<_>) = keys.iter().partition(|key| key.len() <= KEY_BYTES_MAX);
-    let all = Item::comes_along(counted(to_u64(fitting.len()), "key"), "by `konsulctl kv export` and `kv import`");
-    let too_long = |key: &String| {
-        Item::stays_behind(format!("key {}", shortened(key)), format!("its name has more than {KEY_BYTES_MAX} bytes"))
+    let refused: Vec<Forecast> = keys.iter().filter_map(|key| refused_key(key)).collect();
+    let all = Item::comes_along(counted(to_u64(keys.len() - refused.len()), "key"), "with higher indexes");
+    Ok(std::iter::once(all).chain(refused).collect())
+}
+
+/// Returns the verdict on a key that cannot come along.
+pub(crate) fn refused_key(key: &str) -> Option<Forecast> {
+    let why = if key.len() > KEY_BYTES_MAX {
+        format!("its name has more than {KEY_BYTES_MAX} bytes")
+    } else if key.contains(char::REPLACEMENT_CHARACTER) {
+        "its name is not UTF-8, and Consul does not reveal it".to_owned()
+    } else {
+        return None;
     };
-    Ok(std::iter::once(all).chain(long.into_iter().map(too_long)).collect())
+    Some(Item::stays_behind(format!("key {}", shortened(key)), why))
 }
 
 /// Names the objects of features that Konsul does not have.
-async fn unsupported(source: &Client) -> anyhow::Result<Vec<Forecast>> {
+pub(crate) async fn unsupported(source: &Client) -> anyhow::Result<Vec<Forecast>> {
     let mut items = Vec::new();
     for intention in optional("/v1/connect/intentions", source).await? {
         let what = format!("intention {} => {}", text(&intention, "SourceName"), text(&intention, "DestinationName"));

@@ -1,11 +1,12 @@
 //! Finds and reads the configuration of Consul on this host: the command line of its agent, and the files that it names.
 
+use super::process;
 use crate::{
     exit::usage,
     file,
     hcl::{self, Members, Value},
 };
-use anyhow::{Context as _, anyhow};
+use anyhow::anyhow;
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -31,14 +32,14 @@ const COMMAND_LINE: &str = "the command line";
 
 /// A file, or the flags of an agent.
 #[derive(Debug)]
-pub(super) struct Document {
-    pub(super) origin: String,
+pub(crate) struct Document {
+    pub(crate) origin: String,
     /// An error becomes a verdict, so that one file does not hide the others.
-    pub(super) settings: anyhow::Result<Members>,
+    pub(crate) settings: anyhow::Result<Members>,
 }
 
 /// Reads the files and directories that the user names.
-pub(super) fn at(paths: &[PathBuf]) -> anyhow::Result<Vec<Document>> {
+pub(crate) fn at(paths: &[PathBuf]) -> anyhow::Result<Vec<Document>> {
     if let Some(missing) = paths.iter().find(|path| matches!(path.try_exists(), Ok(false))) {
         return Err(usage(format!("{} does not exist", missing.display())));
     }
@@ -46,19 +47,11 @@ pub(super) fn at(paths: &[PathBuf]) -> anyhow::Result<Vec<Document>> {
 }
 
 /// Reads the configuration of each agent of Consul that runs on this host.
-pub(super) fn of_agents() -> anyhow::Result<Vec<Document>> {
+pub(crate) fn of_agents() -> anyhow::Result<Vec<Document>> {
     let mut documents = Vec::new();
-    for process in fs::read_dir("/proc").context("list the processes")? {
-        let process = process.context("list the processes")?.path();
-        // Other entries are not processes, or have ended meanwhile.
-        let Ok(line) = fs::read(process.join("cmdline")) else { continue };
-        let line = String::from_utf8_lossy(&line);
-        let words: Vec<&str> = line.split_terminator('\0').collect();
-        if let [program, "agent", arguments @ ..] = words.as_slice()
-            && Path::new(program).ends_with("consul")
-        {
-            documents.extend(of_agent(&process, &flags(arguments)));
-        }
+    for agent in process::agents()? {
+        // As the process sees them, which may run in a container.
+        documents.extend(of_agent(&agent.arguments, &agent.dir.join("root"), &agent.dir.join("cwd")));
     }
     if documents.is_empty() {
         let settings = Err(anyhow!("no agent of Consul runs here; name its files with --config"));
@@ -67,10 +60,40 @@ pub(super) fn of_agents() -> anyhow::Result<Vec<Document>> {
     Ok(documents)
 }
 
+/// Returns each value of a setting such as `ports.http`, with its origin. The last one overrides the others.
+pub(crate) fn values<'d>(documents: &'d [Document], name: &str) -> Vec<(&'d Value, &'d str)> {
+    let mut found = Vec::new();
+    for Document { origin, settings } in documents {
+        let values = settings.iter().flat_map(|members| below(members, name));
+        found.extend(values.map(|value| (value, origin.as_str())));
+    }
+    found
+}
+
+/// Returns the value of a setting that is in force, with its origin.
+pub(crate) fn text<'d>(documents: &'d [Document], name: &str) -> Option<(&'d str, &'d str)> {
+    let mut texts = values(documents, name).into_iter().filter_map(|(value, origin)| Some((value.as_str()?, origin)));
+    texts.next_back().filter(|(text, _)| !["", "null"].contains(text))
+}
+
+fn below<'m>(members: &'m Members, name: &str) -> Vec<&'m Value> {
+    let mut found = Vec::new();
+    for (member, value) in members {
+        match name.strip_prefix(&member.to_lowercase()) {
+            Some("") => found.push(value),
+            Some(rest) if rest.starts_with('.') => {
+                found.extend(value.objects().into_iter().flat_map(|inner| below(inner, &rest[1..])));
+            }
+            Some(_) | None => {}
+        }
+    }
+    found
+}
+
 /// Pairs the flags with their values. The agent has no other arguments, so a word without a dash is a value.
-fn flags<'a>(arguments: &[&'a str]) -> Vec<(&'a str, &'a str)> {
+fn flags(arguments: &[String]) -> Vec<(&str, &str)> {
     let is_value = |word: &&str| !word.starts_with('-') || word.parse::<i64>().is_ok();
-    let mut words = arguments.iter().copied().peekable();
+    let mut words = arguments.iter().map(String::as_str).peekable();
     let mut flags = Vec::new();
     while let Some(word) = words.next() {
         let flag = word.trim_start_matches('-');
@@ -79,21 +102,21 @@ fn flags<'a>(arguments: &[&'a str]) -> Vec<(&'a str, &'a str)> {
     flags
 }
 
-fn of_agent(process: &Path, flags: &[(&str, &str)]) -> Vec<Document> {
+/// Reads the configuration of an agent with these arguments, this root directory and this working directory. The flags come last.
+pub(crate) fn of_agent(arguments: &[String], root: &Path, cwd: &Path) -> Vec<Document> {
+    let flags = flags(arguments);
     let reads_all = flags.iter().any(|(flag, _)| *flag == "config-format");
     let mut documents = Vec::new();
     let mut settings = Vec::new();
-    for &(flag, value) in flags {
+    for (flag, value) in flags {
         match flag {
             "config-format" => {}
             "config-dir" | "config-file" => {
-                // As the process sees it, which may run in a container.
-                let path =
-                    value.strip_prefix('/').map_or_else(|| format!("cwd/{value}"), |rest| format!("root/{rest}"));
-                documents.extend(read(&process.join(path), Path::new(value), reads_all));
+                let path = value.strip_prefix('/').map_or_else(|| cwd.join(value), |rest| root.join(rest));
+                documents.extend(read(&path, Path::new(value), reads_all));
             }
             "hcl" => documents.push(Document { origin: COMMAND_LINE.to_owned(), settings: hcl::parse(value) }),
-            _ => settings.push((setting(flag), Value::Scalar(value.to_owned()))),
+            _ => settings.push((setting(flag), Value::Text(value.to_owned()))),
         }
     }
     documents.push(Document { origin: COMMAND_LINE.to_owned(), settings: Ok(settings) });
@@ -136,7 +159,8 @@ mod tests {
 
     #[test]
     fn flags_are_read_in_each_spelling_and_named_as_in_files() {
-        let flags = flags(&["-server", "--node", "n1", "-serf-wan-port", "-1", "-data-dir=/a=b", "-ui"]);
+        let words = ["-server", "--node", "n1", "-serf-wan-port", "-1", "-data-dir=/a=b", "-ui"].map(str::to_owned);
+        let flags = flags(&words);
         let named: Vec<String> = flags.iter().map(|(flag, value)| format!("{} {value}", setting(flag))).collect();
         assert_eq!(named, ["server true", "node_name n1", "ports.serf_wan -1", "data_dir /a=b", "ui true"]);
     }

@@ -9,7 +9,9 @@ use crate::{
 /// The effect of the move on a setting.
 #[derive(Debug, Clone, Copy)]
 enum Fate {
-    /// It becomes these keys of konsul.toml.
+    /// Its value becomes that of this key of konsul.toml.
+    Same(&'static str, Form),
+    /// These keys of konsul.toml are derived from it.
     Key(&'static str),
     /// It comes along in this way.
     Step(&'static str),
@@ -20,7 +22,18 @@ enum Fate {
     /// Each of its blocks is judged by this function.
     Blocks(fn(&Members) -> Vec<Forecast>),
 }
-use Fate::{Blocks, Idle, Key, Lost, Step};
+use Fate::{Blocks, Idle, Key, Lost, Same, Step};
+
+/// The type of a value that is copied.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Form {
+    Domain,
+    Flag,
+    Number,
+    Bytes,
+    Seconds,
+    Duration,
+}
 
 /// The names of settings, separated by spaces, and their fate. The name of a block covers all of its members.
 const SETTINGS: &[(&str, Fate)] = &[
@@ -28,25 +41,27 @@ const SETTINGS: &[(&str, Fate)] = &[
     ("check checks", Blocks(definitions::check)),
     ("watches", Blocks(definitions::watch)),
     ("datacenter", Key("http.datacenter")),
-    ("domain", Key("dns.domain")),
-    ("alt_domain", Key("dns.alt_domain")),
+    ("domain", Same("dns.domain", Form::Domain)),
+    ("alt_domain", Same("dns.alt_domain", Form::Domain)),
     ("node_name", Key("node.name")),
     ("node_meta", Key("node.meta")),
     ("client_addr", Key("http.listen and dns.listen")),
     ("ports.http addresses.http", Key("http.listen")),
     ("ports.https addresses.https", Key("https.listen")),
     ("ports.dns addresses.dns", Key("dns.listen")),
-    ("ports.server bind_addr", Key("peer.listen")),
+    ("bind_addr", Key("peer.listen")),
+    ("ports.server", Idle("hosts reach the servers of Konsul on port 18300")),
     ("advertise_addr advertise_addr_ipv4 advertise_addr_ipv6", Key("peer.advertise")),
     ("enable_script_checks enable_local_script_checks", Key("agent.script_checks")),
     ("enable_agent_tls_for_checks", Key("agent.check_cert_file")),
-    ("dns_config.node_ttl", Key("dns.node_ttl")),
-    ("dns_config.service_ttl.*", Key("dns.service_ttl")),
-    ("dns_config.only_passing", Key("dns.only_passing")),
-    ("dns_config.allow_stale dns_config.max_stale", Key("dns.max_stale")),
-    ("dns_config.enable_truncate", Key("dns.mark_truncated")),
-    ("dns_config.udp_answer_limit", Key("dns.udp_answers_max")),
-    ("dns_config.soa.min_ttl", Key("dns.soa_minimum")),
+    ("dns_config.node_ttl", Same("dns.node_ttl", Form::Duration)),
+    ("dns_config.service_ttl.*", Same("dns.service_ttl", Form::Duration)),
+    ("dns_config.only_passing", Same("dns.only_passing", Form::Flag)),
+    ("dns_config.max_stale", Same("dns.max_stale", Form::Duration)),
+    ("dns_config.allow_stale", Step("Konsul always answers from the state of one server")),
+    ("dns_config.enable_truncate", Same("dns.mark_truncated", Form::Flag)),
+    ("dns_config.udp_answer_limit", Same("dns.udp_answers_max", Form::Number)),
+    ("dns_config.soa.min_ttl", Same("dns.soa_minimum", Form::Seconds)),
     ("cert_file tls.defaults.cert_file tls.https.cert_file", Key("https.cert_file")),
     ("key_file tls.defaults.key_file tls.https.key_file", Key("https.key_file")),
     (
@@ -54,17 +69,18 @@ const SETTINGS: &[(&str, Fate)] = &[
          tls.defaults.verify_incoming tls.https.ca_file tls.https.ca_path tls.https.verify_incoming",
         Step("as https.client_ca_file, if clients of HTTPS need certificates"),
     ),
-    ("limits.kv_max_value_size", Key("http.value_bytes_max")),
-    ("limits.txn_max_req_len", Key("http.txn_bytes_max")),
-    ("limits.http_max_conns_per_client", Key("http.connections_per_client_max")),
+    ("limits.kv_max_value_size", Same("http.value_bytes_max", Form::Bytes)),
+    ("limits.txn_max_req_len", Same("http.txn_bytes_max", Form::Bytes)),
+    ("limits.http_max_conns_per_client", Same("http.connections_per_client_max", Form::Number)),
     ("log_level", Key("log.level")),
-    ("log_json", Key("log.format")),
+    ("acl.tokens.default acl_token", Key("http.default_token_file")),
+    ("acl.tokens.dns", Step("as permissions of the anonymous token to read hosts and services")),
     ("server", Step("as the role with which this host joins")),
-    ("non_voting_server read_replica", Step("as the role learner")),
-    ("acl.enabled acl_datacenter acl.default_policy acl_default_policy", Step("by `konsulctl acl enable`")),
-    ("acl.enable_key_list_policy acl_enable_key_list_policy", Step("by `konsulctl acl enable --key-list`")),
-    ("acl.tokens.master acl.tokens.initial_management acl_master_token", Step("by `konsulctl acl import`")),
-    ("autopilot", Step("by `konsulctl autopilot`, which has settings of its own")),
+    ("non_voting_server read_replica", Lost("this server votes until you run `konsulctl cluster demote`")),
+    ("acl.enabled acl_datacenter acl.default_policy acl_default_policy", Step("as the mode of access control")),
+    ("acl.enable_key_list_policy acl_enable_key_list_policy", Step("as a setting of access control")),
+    ("acl.tokens.master acl.tokens.initial_management acl_master_token", Step("as a token")),
+    ("autopilot", Idle("`konsulctl autopilot` has settings of its own")),
     (
         "encrypt encrypt_verify_incoming encrypt_verify_outgoing gossip_lan gossip_wan ports.serf_lan ports.serf_wan \
          serf_lan serf_wan serf_lan_allowed_cidrs serf_wan_allowed_cidrs disable_keyring_file disable_coordinates \
@@ -81,7 +97,8 @@ const SETTINGS: &[(&str, Fate)] = &[
          raft_logstore cache rpc use_streaming_backend discovery_max_stale session_ttl_min check_update_interval \
          dns_config.use_cache dns_config.cache_max_age dns_config.disable_compression http_config.use_cache \
          limits.rpc_rate limits.rpc_max_burst limits.rpc_max_conns_per_client limits.rpc_handshake_timeout \
-         limits.rpc_client_timeout limits.https_handshake_timeout",
+         limits.rpc_client_timeout limits.https_handshake_timeout raft_prevote_disabled discard_check_output \
+         check_output_max_size",
         Idle("it tunes the internals of Consul"),
     ),
     (
@@ -100,7 +117,7 @@ const SETTINGS: &[(&str, Fate)] = &[
     ("dns_config.recursor_timeout dns_config.recursor_strategy", Idle("it only tunes recursors")),
     ("ui ui_config ui_dir ui_content_path", Idle("Konsul has its own web page")),
     (
-        "log_file log_rotate_bytes log_rotate_duration log_rotate_max_files enable_syslog syslog_facility",
+        "log_file log_rotate_bytes log_rotate_duration log_rotate_max_files log_json enable_syslog syslog_facility",
         Idle("Konsul logs to the journal"),
     ),
     (
@@ -110,13 +127,13 @@ const SETTINGS: &[(&str, Fate)] = &[
     ),
     (
         "telemetry.disable_hostname telemetry.disable_compat_1.9 telemetry.metrics_prefix telemetry.prefix_filter \
-         telemetry.filter_default telemetry.dogstatsd_tags",
+         telemetry.filter_default telemetry.dogstatsd_tags telemetry.enable_host_metrics telemetry.retry_failed_connection",
         Idle("it only shapes Consul's metrics"),
     ),
     (
         "connect config_entries enable_central_service_config ports.grpc ports.grpc_tls addresses.grpc \
          addresses.grpc_tls tls.grpc ports.sidecar_min_port ports.sidecar_max_port ports.expose_min_port \
-         ports.expose_max_port",
+         ports.expose_max_port default_intention_policy xds locality",
         Lost("Konsul has no service mesh and no gRPC port; proxies get no configuration"),
     ),
     (
@@ -127,10 +144,6 @@ const SETTINGS: &[(&str, Fate)] = &[
     ("segment segments partition", Lost("Konsul has no segments and no partitions")),
     ("recursor recursors", Lost("Konsul refuses names outside of its domain; let a resolver forward only that domain")),
     ("dns_config.a_record_limit", Lost("Konsul limits only answers over UDP without EDNS")),
-    (
-        "acl.tokens.default acl.tokens.dns acl_token",
-        Lost("DNS and clients without a token have only the permissions of the anonymous token"),
-    ),
     (
         "telemetry.statsd_address telemetry.statsite_address telemetry.dogstatsd_addr telemetry.circonus_api_token \
          telemetry.prometheus_retention_time",
@@ -149,7 +162,14 @@ const SETTINGS: &[(&str, Fate)] = &[
     ),
 ];
 
-pub(super) fn forecast(document: &Document) -> Vec<Forecast> {
+/// Returns the settings whose values are copied, each with its key of konsul.toml.
+pub(crate) fn copied() -> impl Iterator<Item = (&'static str, &'static str, Form)> {
+    SETTINGS
+        .iter()
+        .filter_map(|(name, fate)| if let Same(key, form) = fate { Some((*name, *key, *form)) } else { None })
+}
+
+pub(crate) fn forecast(document: &Document) -> Vec<Forecast> {
     let origin = &document.origin;
     match &document.settings {
         Ok(settings) => {
@@ -163,6 +183,7 @@ pub(super) fn forecast(document: &Document) -> Vec<Forecast> {
 }
 
 fn setting(name: &str, value: &Value) -> Vec<Forecast> {
+    let name = &name.to_lowercase();
     if let Some(effect) = loss_by_value(name, value) {
         return vec![Item::stays_behind(name, effect)];
     }
@@ -171,7 +192,7 @@ fn setting(name: &str, value: &Value) -> Vec<Forecast> {
     };
     vec![match *fate {
         Blocks(judge) => return value.objects().into_iter().flat_map(judge).collect(),
-        Key(key) => Item::comes_along(name, format!("as {key}")),
+        Key(key) | Same(key, _) => Item::comes_along(name, format!("as {key}")),
         Step(how) => Item::comes_along(name, how),
         Idle(why) => Item::not_needed(name, why),
         Lost(_) if is_off(value) => Item::not_needed(name, "it is switched off"),
@@ -195,10 +216,10 @@ fn members(name: &str, value: &Value) -> Vec<Forecast> {
 
 /// Returns the effect if a setting stays behind although other values of it would not.
 fn loss_by_value(name: &str, value: &Value) -> Option<&'static str> {
-    let is_socket = matches!(value, Value::Scalar(address) if address.contains("unix://"));
+    let is_socket = value.as_str().is_some_and(|address| address.contains("unix://"));
     match name {
         "acl.default_policy" | "acl_default_policy" if value.is("allow") => {
-            Some("with access control on, Konsul refuses what no rule allows")
+            Some("Konsul refuses what no rule allows; with access control on, `migrate` needs \"deny\"")
         }
         "disable_remote_exec" if value.is("false") => Some("`consul exec` reaches no host"),
         "addresses.http" | "addresses.https" if is_socket => Some("clients of this socket have to use TCP"),
@@ -211,7 +232,7 @@ fn loss_by_value(name: &str, value: &Value) -> Option<&'static str> {
 
 fn is_off(value: &Value) -> bool {
     match value {
-        Value::Scalar(text) => ["", "false", "null", "-1", "0", "0s"].contains(&text.as_str()),
+        Value::Text(text) | Value::Word(text) => ["", "false", "null", "-1", "0", "0s"].contains(&text.as_str()),
         Value::List(values) => values.iter().all(is_off),
         Value::Object(members) => members.is_empty() || scalar(members, "enabled") == Some("false"),
     }
@@ -246,7 +267,7 @@ mod tests {
             ("connect { enabled = false } connect { enabled = true }", ".connect, -connect"),
             (
                 r#"{"acl": [{"default_policy": "deny", "tokens": {"default": "s"}}]}"#,
-                "+acl.default_policy, -acl.tokens.default",
+                "+acl.default_policy, +acl.tokens.default",
             ),
             (
                 r#"acl_default_policy = "allow" addresses { http = "unix:///a" }"#,
@@ -265,7 +286,10 @@ mod tests {
                 r#"service { name = "p" kind = "mesh-gateway" } check { id = "c" script = "x" }"#,
                 "-service p, +check c, -script of check c",
             ),
-            (r#"watches = [{ type = "key" key = "a" }, { type = "event" }]"#, "+watch of key a, -watch of event"),
+            (
+                r#"watches = [{ type = "key" key = "a" args = ["b"] }, { type = "event" }]"#,
+                "+watch of key a, -watch of event",
+            ),
         ] {
             assert_eq!(verdicts(text), expected, "{text}");
         }
@@ -273,11 +297,11 @@ mod tests {
 
     #[test]
     fn each_setting_has_one_row_and_each_key_exists() {
-        let known = include_str!("../../../../daemon/src/config/keys.rs");
+        let known = include_str!("../../../../../daemon/src/config/keys.rs");
         let mut seen = BTreeSet::new();
         for (names, fate) in SETTINGS {
             names.split(' ').for_each(|name| assert!(!name.is_empty() && seen.insert(name), "{name}"));
-            if let Key(keys) = fate {
+            if let Key(keys) | Same(keys, _) = fate {
                 keys.split(" and ").for_each(|key| assert!(known.contains(&format!("(\"{key}\"")), "{key}"));
             }
         }

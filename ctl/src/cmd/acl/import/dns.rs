@@ -1,0 +1,127 @@
+//! Gives Konsul's DNS the permissions that DNS has in Consul. There, each agent may use a token for it. Here, it has the anonymous token.
+
+use super::inventory::Inventory;
+use crate::{
+    cmd::acl::ANONYMOUS,
+    hcl::{self, scalar},
+    json::{elements, text},
+};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The policy of the anonymous token with these permissions.
+const POLICY: &str = "dns-as-in-consul";
+const KINDS: [&str; 4] = ["node", "node_prefix", "service", "service_prefix"];
+
+/// By host: the accessor of the token with which its agent answers DNS queries; `None`: the anonymous token.
+pub(crate) type DnsTokens = BTreeMap<String, Option<String>>;
+
+/// Adds the policy. Returns a loss unless all hosts had the same permissions.
+pub(super) fn add(inventory: &mut Inventory, tokens: &DnsTokens) -> Option<String> {
+    let of_anonymous = rules(inventory, ANONYMOUS);
+    let of_host = |accessor: &Option<String>| rules(inventory, accessor.as_deref().unwrap_or(ANONYMOUS));
+    let each: BTreeMap<&str, _> = tokens.iter().map(|(host, accessor)| (host.as_str(), of_host(accessor))).collect();
+    let all: BTreeSet<String> = each.values().flatten().cloned().collect();
+    if !all.is_subset(&of_anonymous) {
+        let rules: String = all.iter().map(String::as_str).collect();
+        let about = "What DNS could read with the tokens of Consul's agents";
+        inventory.policies.push(json!({ "Name": POLICY, "Description": about, "Rules": rules }));
+        change_links(inventory, |links| links.push(json!({ "Name": POLICY })));
+    }
+    let others: Vec<&str> = each.iter().filter(|(_, own)| **own != all).map(|(host, _)| *host).collect();
+    (!others.is_empty()).then(|| {
+        format!(
+            "the permissions of DNS on {}: in Konsul, DNS and the anonymous token may read the hosts and services that \
+             DNS could read on any host",
+            others.join(", ")
+        )
+    })
+}
+
+/// Removes the policy, which Consul does not need.
+pub(super) fn remove(inventory: &mut Inventory) {
+    inventory.policies.retain(|policy| text(policy, "Name") != POLICY);
+    change_links(inventory, |links| links.retain(|link| text(link, "Name") != POLICY));
+}
+
+fn change_links(inventory: &mut Inventory, change: impl FnOnce(&mut Vec<Value>)) {
+    if let Some(anonymous) = inventory.tokens.iter_mut().find(|token| text(token, "AccessorID") == ANONYMOUS) {
+        let mut links = elements(anonymous, "Policies").to_vec();
+        change(&mut links);
+        anonymous["Policies"] = links.into();
+    }
+}
+
+/// Returns the rules that decide which hosts and services a token may read, each as a line of a policy.
+fn rules(inventory: &Inventory, accessor: &str) -> BTreeSet<String> {
+    let Some(token) = inventory.tokens.iter().find(|token| text(token, "AccessorID") == accessor) else {
+        return BTreeSet::new();
+    };
+    let datacenter = inventory.settings.datacenter.as_str();
+    let applies = |limited: &&Value| {
+        let names = elements(limited, "Datacenters");
+        names.is_empty() || names.iter().any(|name| name == datacenter)
+    };
+    let links = |holder: &Value, member: &str, object: &Value| {
+        elements(holder, member).iter().any(|link| link["ID"] == object["ID"])
+    };
+    let roles = inventory.roles.iter().filter(|role| links(token, "Roles", role));
+    let mut rules: BTreeSet<String> =
+        inventory.legacy.get(accessor).into_iter().flatten().flat_map(|it| of(it)).collect();
+    for holder in roles.chain([token]) {
+        let policies = inventory.policies.iter().filter(|policy| links(holder, "Policies", policy));
+        rules.extend(policies.filter(applies).flat_map(|policy| of(text(policy, "Rules"))));
+        if elements(holder, "ServiceIdentities").iter().any(|identity| applies(&identity)) {
+            rules.extend([line("node_prefix", "", "read"), line("service_prefix", "", "read")]);
+        }
+        for identity in elements(holder, "NodeIdentities").iter().filter(|it| it["Datacenter"] == datacenter) {
+            rules.extend([line("node", text(identity, "NodeName"), "read"), line("service_prefix", "", "read")]);
+        }
+    }
+    rules
+}
+
+/// Returns these rules of a policy. One that cannot be parsed stays behind, and grants nothing.
+fn of(policy: &str) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (kind, rules) in hcl::parse(policy).unwrap_or_default() {
+        let kind = kind.to_lowercase();
+        for (name, rule) in rules.objects().into_iter().flatten().filter(|_| KINDS.contains(&kind.as_str())) {
+            let levels = rule.objects().into_iter().filter_map(|rule| scalar(rule, "policy"));
+            let levels = levels.map(|level| if level.eq_ignore_ascii_case("deny") { "deny" } else { "read" });
+            lines.extend(levels.map(|level| line(&kind, name, level)));
+        }
+    }
+    lines
+}
+
+fn line(kind: &str, name: &str, level: &str) -> String {
+    format!("{kind} {} {{ policy = \"{level}\" }}\n", Value::from(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dns_gets_only_the_reads_of_hosts_and_services_and_a_host_that_had_others_is_named() {
+        let rules =
+            r#"service_prefix "" { policy = "write" } service "Vault" { policy = "deny" } key "a" { policy = "read" }"#;
+        let inventory = || Inventory {
+            policies: vec![json!({ "ID": "p", "Rules": rules })],
+            roles: vec![json!({ "ID": "r", "Policies": [{ "ID": "p" }] })],
+            tokens: vec![json!({ "AccessorID": ANONYMOUS }), json!({ "AccessorID": "t", "Roles": [{ "ID": "r" }] })],
+            ..Inventory::default()
+        };
+        let mut tokens = DnsTokens::from([("n1".to_owned(), Some("t".to_owned()))]);
+        let mut changed = inventory();
+        assert_eq!(add(&mut changed, &tokens), None);
+        let expected = "service \"Vault\" { policy = \"deny\" }\nservice_prefix \"\" { policy = \"read\" }\n";
+        assert_eq!(changed.policies[1]["Rules"], expected);
+        assert_eq!(changed.tokens[0]["Policies"], json!([{ "Name": POLICY }]));
+        remove(&mut changed);
+        assert_eq!((changed.policies.len(), &changed.tokens[0]["Policies"]), (1, &json!([])));
+        tokens.insert("n2".to_owned(), None);
+        assert!(add(&mut inventory(), &tokens).unwrap().starts_with("the permissions of DNS on n2:"));
+    }
+}

@@ -1,0 +1,196 @@
+//! Gives the services, checks and watches in Consul's configuration a verdict, and converts those that come along.
+
+use super::configuration::{Document, values};
+use crate::{
+    cmd::transfer::{Forecast, Item},
+    hcl::{Members, Value, member, scalar},
+};
+use serde_json::{Value as Json, json};
+use std::path::Path;
+
+/// The members that Konsul accepts, without underscores, as it compares them.
+const OF_SERVICE: &str = "id name tags address port meta taggedaddresses weights enabletagoverride token";
+const OF_CHECK: &str = "id checkid name notes status serviceid token http method header body disableredirects tcp \
+                        tcpusetls udp grpc grpcusetls h2ping h2pingusetls tlsskipverify tlsservername args scriptargs \
+                        aliasnode aliasservice osservice shell interval timeout ttl successbeforepassing \
+                        failuresbeforewarning failuresbeforecritical deregistercriticalserviceafter outputmaxsize";
+const COPY: &str = "as a definition in /etc/konsul/services.d";
+/// The handler of a watch that sends requests.
+const CURL: &str = "/usr/bin/curl";
+
+fn name(members: &Members) -> &str {
+    scalar(members, "id").or_else(|| scalar(members, "name")).unwrap_or("without a name")
+}
+
+fn is_one_of(names: &str, member: &str) -> bool {
+    names.split(' ').any(|known| known == member.replace('_', "").to_lowercase())
+}
+
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Text(text) => text.is_empty(),
+        Value::Word(word) => word == "null",
+        Value::List(values) => values.is_empty(),
+        Value::Object(members) => members.is_empty(),
+    }
+}
+
+fn is_of_mesh(service: &Members) -> bool {
+    !matches!(scalar(service, "kind"), None | Some("" | "typical"))
+}
+
+fn is_in_container(check: &Members) -> bool {
+    check.iter().any(|(member, value)| is_one_of("dockercontainerid", member) && !is_empty(value))
+}
+
+/// Returns the services and checks that come along, as the content of a file for Konsul. It needs no tokens.
+pub(crate) fn file(documents: &[Document]) -> Json {
+    let blocks = |names: [&str; 2]| -> Vec<&Members> {
+        names.into_iter().flat_map(|name| values(documents, name)).flat_map(|(value, _)| value.objects()).collect()
+    };
+    let converted = |members: &Members, known: &str| -> Json {
+        let kept = members.iter().filter(|(name, value)| is_one_of(known, name) && !is_empty(value));
+        let kept = kept.filter(|(name, _)| !is_one_of("token", name));
+        Value::Object(kept.map(|(name, value)| (name.to_lowercase(), value.clone())).collect()).json()
+    };
+    let checks = |checks: Vec<&Members>| -> Json {
+        let checks = checks.into_iter().filter(|check| !check.is_empty() && !is_in_container(check));
+        checks.map(|check| converted(check, OF_CHECK)).collect()
+    };
+    let service = |members: &Members| {
+        let own = |name| members.iter().filter(move |(member, _)| is_one_of(name, member));
+        let mut service = converted(members, OF_SERVICE);
+        service["checks"] = checks(own("check").chain(own("checks")).flat_map(|(_, value)| value.objects()).collect());
+        service
+    };
+    let services = blocks(["services", "service"]).into_iter().filter(|members| !is_of_mesh(members));
+    json!({ "services": services.map(service).collect::<Json>(), "checks": checks(blocks(["checks", "check"])) })
+}
+
+pub(super) fn service(members: &Members) -> Vec<Forecast> {
+    let what = format!("service {}", name(members));
+    if is_of_mesh(members) {
+        return vec![Item::stays_behind(what, "it is a part of the service mesh, which Konsul does not have")];
+    }
+    let mut items = vec![Item::comes_along(&what, COPY)];
+    for (member, value) in members {
+        if is_one_of("check checks", member) {
+            let checks = value.objects().into_iter().filter(|check| !check.is_empty());
+            items.extend(checks.flat_map(|one| judged(format!("a check of the {what}"), one)));
+        } else if !is_one_of("kind", member) && !is_one_of(OF_SERVICE, member) && !is_empty(value) {
+            items.push(unknown(member, &what));
+        }
+    }
+    items
+}
+
+pub(super) fn check(members: &Members) -> Vec<Forecast> {
+    judged(format!("check {}", name(members)), members)
+}
+
+fn judged(what: String, check: &Members) -> Vec<Forecast> {
+    if is_in_container(check) {
+        return vec![Item::stays_behind(what, "Konsul runs no checks in containers; use a script")];
+    }
+    let others = check.iter().filter(|(member, value)| !is_one_of(OF_CHECK, member) && !is_empty(value));
+    let others = others.map(|(member, _)| unknown(member, &what));
+    std::iter::once(Item::comes_along(&what, COPY)).chain(others).collect()
+}
+
+fn unknown(member: &str, of: &str) -> Forecast {
+    Item::stays_behind(format!("{member} of {of}"), "Konsul does not support it")
+}
+
+pub(super) fn watch(members: &Members) -> Vec<Forecast> {
+    let kind = scalar(members, "type").unwrap_or_default();
+    let subject = ["key", "prefix", "service", "name"].into_iter().find_map(|member| scalar(members, member));
+    let what = format!("watch of {kind} {}", subject.unwrap_or_default()).trim_end().to_owned();
+    vec![match watch_arguments(members) {
+        Ok(_) => Item::comes_along(what, "as a unit of konsul-watch@"),
+        Err(why) => Item::stays_behind(what, format!("{why}; its handler no longer runs")),
+    }]
+}
+
+/// Returns the arguments of `konsulctl watch` that replace a watch, or the reason why none do.
+pub(crate) fn watch_arguments(watch: &Members) -> Result<Vec<String>, String> {
+    let text = |name: &str| scalar(watch, name).unwrap_or_default();
+    let tags = member(watch, "tag").map(Value::texts).unwrap_or_default();
+    let (mut arguments, known) = match text("type") {
+        "key" => (vec!["key", text("key")], "key"),
+        "keyprefix" => (vec!["prefix", text("prefix")], "prefix"),
+        "service" if tags.len() < 2 => (vec!["service", text("service")], "service tag passingonly"),
+        "checks" if text("state").is_empty() => (vec!["checks"], "state"),
+        "checks" => (vec!["checks", "--state", text("state")], "state"),
+        kind @ ("services" | "nodes") => (vec![kind], ""),
+        _ => return Err("`konsulctl watch` lacks this type".to_owned()),
+    };
+    let known = format!("{known} type token stale datacenter args handler handlertype httphandlerconfig");
+    if let Some((name, _)) = watch.iter().find(|(name, value)| !is_one_of(&known, name) && !is_empty(value)) {
+        return Err(format!("`konsulctl watch` lacks its parameter {name}"));
+    }
+    arguments.extend(tags.into_iter().flat_map(|tag| ["--tag", tag]));
+    arguments.extend((text("passingonly") == "true").then_some("--passing"));
+    // Consul omits what the token may not read.
+    arguments.extend(["--partial", "--"]);
+    Ok(arguments.into_iter().map(str::to_owned).chain(handler(watch)?).collect())
+}
+
+fn handler(watch: &Members) -> Result<Vec<String>, String> {
+    let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+    if scalar(watch, "handler_type") != Some("http") {
+        return match (member(watch, "args").map(Value::texts), scalar(watch, "handler")) {
+            (Some(words), _) if !words.is_empty() => Ok(owned(&words)),
+            (_, Some(line)) => Ok(owned(&["/bin/sh", "-c", line])),
+            (_, None) => Err("it has no handler".to_owned()),
+        };
+    }
+    if !Path::new(CURL).exists() {
+        return Err(format!("its requests need {CURL}, which is not installed"));
+    }
+    let config = member(watch, "http_handler_config").map(Value::json).unwrap_or_default();
+    let timeout = config["timeout"].as_str().and_then(crate::duration::parse_go).map_or(10, |it| it.as_secs().max(1));
+    let mut words = owned(&[CURL, "--fail", "--silent", "--show-error", "--data-binary", "@-", "--max-time"]);
+    words.push(timeout.to_string());
+    words.extend(owned(&["--request", config["method"].as_str().unwrap_or("POST")]));
+    words.extend(owned(&["--header", "Content-Type: application/json"]));
+    for (name, values) in config["header"].as_object().into_iter().flatten() {
+        let values = values.as_array().into_iter().flatten().filter_map(Json::as_str);
+        words.extend(values.flat_map(|value| ["--header".to_owned(), format!("{name}: {value}")]));
+    }
+    words.extend((config["tls_skip_verify"] == true).then(|| "--insecure".to_owned()));
+    words.extend(owned(&["--url", config["path"].as_str().ok_or("it has no URL")?]));
+    Ok(words)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::hcl;
+
+    #[test]
+    fn the_file_has_only_what_konsul_accepts() {
+        let text = r#"service { Name = "a" port = 1 token = "s" meta { Rack = "1" } connect { sidecar_service {} }
+                                checks = [{ ttl = "1s" }, { docker_container_id = "c" }] check { tcp = "h:1" } }
+                      service { name = "p" kind = "mesh-gateway" } check { id = "c" args = ["x"] novel = 1 }"#;
+        let checks = json!([{ "tcp": "h:1" }, { "ttl": "1s" }]);
+        let expected = json!({ "services": [{ "name": "a", "port": 1, "meta": { "Rack": "1" }, "checks": checks }],
+            "checks": [{ "id": "c", "args": ["x"] }] });
+        assert_eq!(file(&[Document { origin: String::new(), settings: hcl::parse(text) }]), expected);
+    }
+
+    #[test]
+    fn a_watch_becomes_a_command_unless_it_would_see_something_else() {
+        for (text, expected) in [
+            (r#"type = "key" key = "a" args = ["b", "c"]"#, "key a --partial -- b c"),
+            (
+                r#"type = "service" service = "w" tag = "t" passingonly = true handler = "b c""#,
+                "service w --tag t --passing --partial -- /bin/sh -c b c",
+            ),
+            (r#"type = "checks" service = "w" args = ["b"]"#, "`konsulctl watch` lacks its parameter service"),
+            (r#"type = "event" args = ["b"]"#, "`konsulctl watch` lacks this type"),
+        ] {
+            let found = watch_arguments(&hcl::parse(text).unwrap());
+            assert_eq!(found.map_or_else(|why| why, |words| words.join(" ")), expected);
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! Reads Consul: its process on this host, its configuration, and the objects of its cluster. Changes nothing.
+
+pub(super) mod configuration;
+pub(super) mod definitions;
+pub(super) mod objects;
+pub(super) mod process;
+pub(super) mod settings;

@@ -1,0 +1,135 @@
+//! What `prepare` has learned about Consul on this host. It is stored, because Consul does not run after the switch.
+
+use super::{
+    ports::{Port, Protocol, Target},
+    system,
+};
+use crate::{
+    client::Client,
+    cmd::migrate::consul::configuration::{self, Document},
+    exit::unmet,
+    json::text,
+    server::{ADMIN_SOCKET, Server},
+};
+use anyhow::Context as _;
+use hyper::header::HeaderValue;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The service of Consul.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Service {
+    pub(super) unit: String,
+    pub(super) is_enabled: bool,
+    pub(super) binary: String,
+    /// The words after `agent`.
+    pub(super) arguments: Vec<String>,
+    pub(super) working_dir: PathBuf,
+    pub(super) data_dir: PathBuf,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Installation {
+    pub(crate) name: String,
+    pub(crate) is_server: bool,
+    pub(super) service: Service,
+    /// The addresses for clients that Konsul takes over.
+    pub(super) ports: Vec<Port>,
+    /// The address at which this program reaches Consul.
+    pub(super) api: Port,
+    /// The units that replace Consul's watches.
+    pub(super) watches: Vec<String>,
+    /// The accessor of the token with which the agent answers DNS queries.
+    pub(super) dns_token: Option<String>,
+    /// The settings that stay behind.
+    pub(crate) losses: Vec<String>,
+    /// The checksum of the files that were derived from Consul's configuration.
+    pub(super) checksum: String,
+}
+
+/// The state of a server of Consul.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Raft {
+    pub(crate) is_leader: bool,
+    pub(crate) term: u64,
+    pub(crate) last_index: u64,
+    pub(crate) applied_index: u64,
+    /// Whether all committed entries are applied.
+    pub(crate) is_settled: bool,
+}
+
+impl Raft {
+    pub(crate) async fn of(server: &Client) -> anyhow::Result<Self> {
+        let agent: Value = server.get("/v1/agent/self").await?;
+        let stats = &agent["Stats"]["raft"];
+        let number = |name| text(stats, name).parse::<u64>().with_context(|| format!("Consul does not report {name}"));
+        let applied_index = number("applied_index")?;
+        Ok(Self {
+            is_leader: stats["state"] == "Leader",
+            term: number("term")?,
+            last_index: number("last_log_index")?,
+            applied_index,
+            is_settled: number("commit_index")? == applied_index && number("fsm_pending")? == 0,
+        })
+    }
+}
+
+/// Returns a client for the admin socket of Konsul, which is the same before and after the switch.
+pub(crate) fn konsul() -> Client {
+    Client::new(vec![Server::Unix(ADMIN_SOCKET.into())], TIMEOUT)
+}
+
+/// Returns a client that sends this token, and not that of the environment.
+pub(super) fn client(port: Port, target: Target, token: HeaderValue) -> Client {
+    let address = port.at(target);
+    let tls = port.protocol == Protocol::Https;
+    Client::new(vec![Server::Tcp { host: address.ip().to_string(), port: address.port(), tls }], TIMEOUT)
+        .by(Some(token))
+}
+
+impl Service {
+    pub(super) fn configuration(&self) -> Vec<Document> {
+        configuration::of_agent(&self.arguments, Path::new("/"), &self.working_dir)
+    }
+}
+
+impl Installation {
+    pub(crate) fn path() -> PathBuf {
+        system::own("installation.json")
+    }
+
+    pub(crate) fn load() -> anyhow::Result<Self> {
+        let path = Self::path();
+        match fs::read(&path) {
+            Ok(bytes) => serde_json::from_slice(&bytes).with_context(|| format!("read {}", path.display())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Err(unmet("this host is not prepared; run `sudo konsulctl migrate prepare` here first"))
+            }
+            Err(error) => Err(unmet(format!("read {}: {error}; use sudo", path.display()))),
+        }
+    }
+
+    /// Returns a client for Consul, which has its own ports or runs aside.
+    pub(crate) fn consul(&self, target: Target, token: HeaderValue) -> Client {
+        client(self.api, target, token)
+    }
+
+    /// Returns a client for the side port of Konsul, where a token applies.
+    pub(crate) fn konsul_aside(&self, token: HeaderValue) -> Client {
+        client(Port { protocol: Protocol::Http, ..self.api }, Target::KonsulAside, token)
+    }
+
+    /// Returns whether Consul responds on this host, and knows a leader.
+    pub(crate) async fn has_leader(&self, target: Target) -> bool {
+        let consul = self.consul(target, HeaderValue::from_static(""));
+        let consul = consul.with(consul.servers().to_vec(), Duration::from_secs(1));
+        consul.get::<String>("/v1/status/leader").await.is_ok_and(|leader| !leader.is_empty())
+    }
+}

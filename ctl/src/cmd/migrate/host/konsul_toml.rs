@@ -1,0 +1,180 @@
+//! Derives Konsul's configuration from Consul's. Each line names its origin.
+
+use super::ports::{PEER, Port, Protocol};
+use crate::{
+    cmd::migrate::consul::{
+        configuration::{Document, text, values},
+        settings::{self, Form},
+    },
+    duration,
+};
+use anyhow::Context as _;
+use konsul_api::time::millis;
+use std::{collections::BTreeMap, net::IpAddr};
+use toml::Value as Toml;
+
+pub(crate) const DEFAULT_TOKEN: &str = "/etc/konsul/default.token";
+const HEAD: &str = "# `konsulctl migrate prepare` wrote this file from the configuration of Consul. konsul.toml(5) describes all keys.\n\
+                    # Until the switch, Konsul listens on other ports: see `systemctl cat konsul`.\n";
+const RUNNING: &str = "the running Consul";
+const USUAL: &str = "Consul's default";
+/// The names of a setting for HTTPS in the versions of Consul, the one that takes precedence first.
+const TLS_PREFIXES: [&str; 3] = ["tls.https.", "tls.defaults.", ""];
+
+/// The properties of the running agent that its files do not show reliably.
+pub(super) struct Facts<'f> {
+    pub(super) name: &'f str,
+    pub(super) datacenter: &'f str,
+    pub(super) ports: &'f [Port],
+    /// For a server: the address on which it listens for other servers, and the one that they connect to.
+    pub(super) peer: Option<(IpAddr, IpAddr)>,
+    pub(super) has_default_token: bool,
+}
+
+/// Keys with their values and origins.
+#[derive(Debug, Default)]
+pub(super) struct Config(BTreeMap<String, (Toml, String)>);
+
+/// Returns a setting for HTTPS, with its origin.
+pub(super) fn of_tls<'d>(documents: &'d [Document], name: &str) -> Option<(&'d str, &'d str)> {
+    TLS_PREFIXES.iter().find_map(|prefix| text(documents, &format!("{prefix}{name}")))
+}
+
+impl Config {
+    pub(super) fn of(documents: &[Document], facts: &Facts<'_>) -> anyhow::Result<Self> {
+        let mut config = Self::default();
+        config.set("cluster.form", "init", "`migrate prepare`, which forms or joins the cluster");
+        config.set("dns.reverse", true, USUAL);
+        config.set("dns.mark_truncated", false, USUAL);
+        config.set_facts(facts);
+        for (name, key, form) in settings::copied() {
+            let Some((value, origin)) = text(documents, name) else { continue };
+            let value = converted(value, form).with_context(|| format!("{name} in {origin} is not valid"))?;
+            config.set(key, value, &format!("{name} in {origin}"));
+        }
+        for (name, scope) in [("enable_local_script_checks", "files"), ("enable_script_checks", "all")] {
+            if let Some(("true", origin)) = text(documents, name) {
+                config.set("agent.script_checks", scope, &format!("{name} in {origin}"));
+            }
+        }
+        if let Some((level, origin)) = text(documents, "log_level") {
+            let level = level.to_lowercase().replace("warning", "warn");
+            config.set("log.level", if level == "err" { "error" } else { &level }, &format!("log_level in {origin}"));
+        }
+        config.set_meta(documents);
+        Ok(config)
+    }
+
+    pub(super) fn set(&mut self, key: &str, value: impl Into<Toml>, origin: &str) {
+        self.0.insert(key.to_owned(), (value.into(), origin.replace(char::is_control, " ")));
+    }
+
+    fn set_facts(&mut self, facts: &Facts<'_>) {
+        self.set("node.name", facts.name, RUNNING);
+        self.set("http.datacenter", facts.datacenter, RUNNING);
+        for protocol in Protocol::ALL {
+            let own = facts.ports.iter().filter(|port| port.protocol == protocol);
+            let addresses: Vec<String> = own.map(|port| port.address.to_string()).collect();
+            match (protocol, addresses.is_empty()) {
+                (Protocol::Http, true) => {
+                    self.set(
+                        "http.listen",
+                        vec![protocol.konsul_aside().to_string()],
+                        "Konsul, which needs one address",
+                    );
+                }
+                (Protocol::Https, true) => {}
+                _ => self.set(&format!("{}.listen", protocol.name()), addresses, RUNNING),
+            }
+        }
+        let address = |ip| std::net::SocketAddr::new(ip, PEER).to_string();
+        let origin = "the running Consul, with another port";
+        self.set("peer.listen", address(facts.peer.map_or_else(|| IpAddr::from([0; 4]), |(listen, _)| listen)), origin);
+        if let Some((_, advertised)) = facts.peer {
+            self.set("peer.advertise", address(advertised), origin);
+        }
+        if facts.has_default_token {
+            self.set("http.default_token_file", DEFAULT_TOKEN, RUNNING);
+        }
+    }
+
+    fn set_meta(&mut self, documents: &[Document]) {
+        let mut meta = BTreeMap::new();
+        for (value, _) in values(documents, "node_meta") {
+            let pairs = value.objects().into_iter().flatten();
+            meta.extend(pairs.map(|(name, value)| (name.as_str(), value.as_str().unwrap_or_default())));
+            // The form of the flag.
+            meta.extend(value.as_str().map(|pair| pair.split_once(':').unwrap_or((pair, ""))));
+        }
+        if !meta.is_empty() {
+            let pairs: Vec<String> = meta.iter().map(|(name, value)| format!("{name}={value}")).collect();
+            self.set("node.meta", pairs, "node_meta");
+        }
+    }
+
+    pub(super) fn text(&self) -> String {
+        let mut text = HEAD.to_owned();
+        let mut current = "";
+        for (key, (value, origin)) in &self.0 {
+            let (section, name) = key.split_once('.').unwrap_or(("", key));
+            if std::mem::replace(&mut current, section) != section {
+                text.push_str(&format!("\n[{section}]\n"));
+            }
+            text.push_str(&format!("{name} = {value} # from {origin}\n"));
+        }
+        text
+    }
+}
+
+fn converted(value: &str, form: Form) -> Option<Toml> {
+    let number = || value.parse::<i64>().ok();
+    Some(match form {
+        Form::Domain => value.trim_matches('.').into(),
+        Form::Flag => value.parse::<bool>().ok()?.into(),
+        Form::Number => number()?.into(),
+        Form::Bytes => format!("{}B", number()?).into(),
+        Form::Seconds => format!("{}s", number()?).into(),
+        Form::Duration if value == "0" => "0s".into(),
+        Form::Duration => match millis(duration::parse_go(value)?) {
+            ms if ms % 1000 == 0 => format!("{}s", ms / 1000).into(),
+            ms => format!("{ms}ms").into(),
+        },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::hcl;
+
+    #[test]
+    fn the_last_value_of_a_setting_applies_and_names_its_file() {
+        let documents = [
+            (
+                "a.hcl",
+                r#"domain = "a." node_meta { Rack = "1" } dns_config { node_ttl = "1m30s" enable_truncate = true }"#,
+            ),
+            (
+                "b.json",
+                r#"{"Domain": "b.", "dns_config": [{"soa": {"min_ttl": 5}}], "enable_local_script_checks": true}"#,
+            ),
+        ];
+        let documents = documents.map(|(name, text)| Document { origin: name.to_owned(), settings: hcl::parse(text) });
+        let ports = [Port { protocol: Protocol::Http, address: "[::]:80".parse().unwrap() }];
+        let facts = Facts { name: "n1", datacenter: "fra1", ports: &ports, peer: None, has_default_token: false };
+        let text = Config::of(&documents, &facts).unwrap().text();
+        for line in [
+            r#"domain = "b" # from domain in b.json"#,
+            r#"node_ttl = "90s" # from dns_config.node_ttl in a.hcl"#,
+            r#"soa_minimum = "5s" #"#,
+            "mark_truncated = true #",
+            r#"meta = ["Rack=1"] #"#,
+            r#"script_checks = "files" #"#,
+            r#"listen = ["[::]:80"] #"#,
+            "[dns]\ndomain",
+        ] {
+            assert!(text.contains(line), "{line}\n{text}");
+        }
+        assert_eq!(text.parse::<toml::Table>().unwrap()["dns"]["listen"], Toml::Array(Vec::new()));
+    }
+}

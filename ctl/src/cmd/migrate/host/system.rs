@@ -1,0 +1,85 @@
+//! The files and the systemd units that the move changes on this host.
+
+use crate::file::{self, WholeFile};
+use anyhow::{Context as _, ensure};
+use nix::unistd::Group;
+use std::{
+    fs::{self, Permissions},
+    os::unix::fs::{PermissionsExt as _, fchown},
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+/// The users who may read a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Readers {
+    Root,
+    Konsul,
+    All,
+}
+
+/// Returns the path of a file that describes the move on this host.
+pub(crate) fn own(name: &str) -> PathBuf {
+    Path::new("/var/lib/konsul-migrate").join(name)
+}
+
+/// Replaces a file durably, and creates its directory.
+pub(crate) fn save(path: &Path, content: impl AsRef<[u8]>, readers: Readers) -> anyhow::Result<()> {
+    let dir = file::parent(path);
+    if !dir.exists() {
+        let created = fs::create_dir_all(dir).and_then(|()| fs::set_permissions(dir, Permissions::from_mode(0o755)));
+        created.with_context(|| format!("create {}", dir.display()))?;
+        sync(file::parent(dir))?;
+    }
+    let mut whole = WholeFile::create(path.to_owned())?;
+    whole.write(content.as_ref())?;
+    let (mode, group) = match readers {
+        Readers::Root => (0o600, None),
+        Readers::Konsul => (0o640, Some(konsul_group()?.gid.as_raw())),
+        Readers::All => (0o644, None),
+    };
+    let handle = whole.handle()?;
+    let opened = fchown(&handle, None, group).and_then(|()| handle.set_permissions(Permissions::from_mode(mode)));
+    opened.with_context(|| format!("set the permissions of {}", path.display()))?;
+    whole.finish()
+}
+
+/// Removes a file durably, if it exists.
+pub(crate) fn remove(path: &Path) -> anyhow::Result<()> {
+    if !path.exists() {
+        return Ok(());
+    }
+    file::remove(path)?;
+    sync(file::parent(path))
+}
+
+fn sync(dir: &Path) -> anyhow::Result<()> {
+    fs::File::open(dir).and_then(|dir| dir.sync_all()).with_context(|| format!("sync {}", dir.display()))
+}
+
+pub(super) fn konsul_group() -> anyhow::Result<Group> {
+    Group::from_name("konsul").ok().flatten().context("the group konsul does not exist; install the package")
+}
+
+/// Runs a command. Returns its output, or fails with its messages. Other tasks continue meanwhile.
+pub(crate) async fn run(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
+    let mut command = Command::new(program);
+    command.args(arguments);
+    let line = format!("{program} {}", arguments.join(" "));
+    let done = tokio::task::spawn_blocking(move || command.output()).await?.with_context(|| format!("run {line}"))?;
+    ensure!(done.status.success(), "{line} has failed: {}", String::from_utf8_lossy(&done.stderr).trim());
+    Ok(String::from_utf8_lossy(&done.stdout).into_owned())
+}
+
+pub(crate) async fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
+    run("systemctl", arguments).await.map(drop)
+}
+
+/// Returns the words as the value of `ExecStart=`.
+pub(super) fn command_line<'w>(words: impl IntoIterator<Item = &'w str>) -> String {
+    let quoted = |word: &str| {
+        let escapes = [("\\", "\\\\"), ("\"", "\\\""), ("\n", "\\n"), ("\r", "\\r"), ("%", "%%"), ("$", "$$")];
+        format!("\"{}\"", escapes.iter().fold(word.to_owned(), |word, (plain, escaped)| word.replace(plain, escaped)))
+    };
+    words.into_iter().map(quoted).collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,265 @@
+//! `konsulctl migrate prepare`: sets up Konsul beside Consul on this host. It can be repeated until the switch.
+
+use super::{
+    attempt,
+    host::{
+        self, CONFIG, Installation, PEER, Raft, Setup, Target,
+        system::{self, Readers, save, systemctl},
+    },
+    record::{self, Record},
+};
+use crate::{
+    bearer,
+    client::{ApiRequest, Client},
+    cmd::{
+        acl::import::{DnsTokens, Mirror},
+        cluster::read_token,
+        transfer::may_hide_entries,
+    },
+    context::Context,
+    exit::{Exit, unmet, usage},
+    json::text,
+};
+use anyhow::Context as _;
+use hyper::header::HeaderValue;
+use konsul_api::{
+    cluster::{ClusterStatus, JoinClusterRequest},
+    join_token::{JoinRole, JoinTokenAnswer, JoinTokenRequest},
+    token::Token,
+};
+use serde::Serialize;
+use serde_json::Value;
+use std::{env, fs, net::SocketAddr, path::Path, time::Duration};
+use tokio::{
+    net::TcpStream,
+    time::{Instant, sleep, timeout},
+};
+
+/// Konsul's indexes begin this far beyond Consul's, which go on rising until the switch.
+const INDEX_LEAD: u64 = 100_000_000;
+const START: Duration = Duration::from_secs(60);
+const LOOK: Duration = Duration::from_millis(200);
+/// Separates the join token for servers from that for agents.
+const SEPARATOR: char = '+';
+/// The service reaches Consul with the same certificates as this command.
+const TLS_VARIABLES: [&str; 6] = [
+    "CONSUL_CACERT",
+    "CONSUL_CAPATH",
+    "CONSUL_CLIENT_CERT",
+    "CONSUL_CLIENT_KEY",
+    "CONSUL_TLS_SERVER_NAME",
+    "CONSUL_HTTP_SSL_VERIFY",
+];
+
+/// `konsulctl migrate prepare`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Run it first on one server of Consul, with a management token if Consul has access control. That \
+                  forms the cluster of Konsul, and prints a token. Then run it with this token on each other host. \
+                  Servers become servers, and clients become agents. They have to reach the servers on port 18300.\n\n\
+                  The command writes /etc/konsul/konsul.toml from Consul's configuration, starts Konsul on ports of \
+                  127.0.0.1 that clients do not use, and registers the services and checks of this host in it. Checks \
+                  run in both systems from then on. Consul keeps running, and its data is not changed.\n\n\
+                  Repeat it after a change of Consul's settings, or on a server for a new token.\n\n\
+                  Examples:\n  sudo konsulctl migrate prepare --token-file consul.token\n  \
+                  sudo konsulctl migrate prepare -     # asks for the token of the first server"
+)]
+pub(crate) struct Prepare {
+    /// Token that this command printed on the first server; `-` reads it from standard input
+    #[arg(value_name = "TOKEN")]
+    join: Option<String>,
+    /// On the first server: file with a management token of Consul [default: the token in the environment]
+    #[arg(long, value_name = "FILE", conflicts_with = "join")]
+    token_file: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct Prepared {
+    host: String,
+    stays_behind: Vec<String>,
+    /// For the other hosts.
+    token: Option<String>,
+}
+
+pub(super) async fn run(args: &Prepare, context: &Context) -> anyhow::Result<Exit> {
+    let konsul = &context.client;
+    if !rustix::process::geteuid().is_root() {
+        return Err(unmet("this command changes the services of this host; run it with sudo"));
+    }
+    let is_running = Record::read(konsul).await.is_ok_and(|record| record.state.step.is_of_attempt());
+    if host::blocked_by()?.is_some() || is_running {
+        return Err(unmet("the switch has begun or is over; see `sudo konsulctl migrate status`"));
+    }
+    let setup = Box::pin(Setup::derive()).await?;
+    let host = &setup.installation;
+    let join = args.join.clone().map(|given| join_token(&read_token(Some(given), None, context)?, host)).transpose()?;
+    let is_member = is_member(konsul).await?;
+    let is_first = join.is_none() && !is_member;
+    let token = args.token_file.as_deref().map(bearer::in_file).transpose()?.or(bearer::token().map_err(usage)?);
+    let consul = host.consul(Target::Owner, token.unwrap_or_else(|| HeaderValue::from_static("")));
+    let has_state = is_member && Record::within(START, konsul).await?.index > 0;
+    let begins = join.is_none() && (!has_state || args.token_file.is_some());
+    if begins {
+        check_first(host, &consul, is_first).await?;
+    }
+    Box::pin(install(&setup, konsul)).await?;
+    if !is_member {
+        let request = match join.clone() {
+            Some(token) => ApiRequest::post("/v1/cluster/join").json(&JoinClusterRequest { token, via: Vec::new() })?,
+            None => ApiRequest::post("/v1/cluster/init"),
+        };
+        konsul.json::<Value>(&request.patient(START)).await?;
+    }
+    Record::within(START, konsul).await?;
+    if begins {
+        Box::pin(begin(&consul, context)).await?;
+    }
+    Record::read(konsul).await?;
+    systemctl(&["enable", "konsul-migrate.service"]).await?;
+    systemctl(&["restart", "konsul-migrate.service"]).await?;
+    let token = if host.is_server && join.is_none() { invitation(host, konsul).await? } else { None };
+    let prepared = Prepared { host: host.name.clone(), stays_behind: host.losses.clone(), token };
+    context.output.result(&prepared, || in_words(&prepared))
+}
+
+fn in_words(Prepared { host, stays_behind, token }: &Prepared) -> String {
+    let mut text = format!("{host} is prepared. Consul still serves its clients.\n");
+    if !stays_behind.is_empty() {
+        text.push_str(&format!("\nStays behind:\n  {}\n", stays_behind.join("\n  ")));
+    }
+    if let Some(token) = token {
+        text.push_str(&format!(
+            "\nOn each other host, run `sudo konsulctl migrate prepare -` and paste this token:\n\n{token}\n"
+        ));
+    }
+    text + "\nWhen all hosts are prepared, run `sudo konsulctl migrate status` on a server."
+}
+
+/// Returns the part of the token that is for this kind of host.
+fn join_token(given: &str, host: &Installation) -> anyhow::Result<String> {
+    let wrong = || usage("this is not the token that `konsulctl migrate prepare` printed on the first server");
+    let (for_servers, for_agents) = given.trim().split_once(SEPARATOR).ok_or_else(wrong)?;
+    Ok(Token::parse(if host.is_server { for_servers } else { for_agents }).map_err(|_| wrong())?.render())
+}
+
+/// Returns whether an earlier run has brought this host into the cluster. Fails if it belongs to a cluster of other origin.
+async fn is_member(konsul: &Client) -> anyhow::Result<bool> {
+    let is_ours = Installation::path().exists();
+    if is_ours {
+        systemctl(&["start", "--no-block", "konsul.service"]).await?;
+    }
+    let patience = if is_ours { START } else { Duration::ZERO };
+    let is_used = match konsul.json_within::<ClusterStatus>(&ApiRequest::get("/v1/cluster/status"), patience).await {
+        Ok(status) => !status.cluster_id.is_empty(),
+        Err(error) if is_ours => return Err(error.into()),
+        Err(_stopped) => {
+            let data =
+                system::run("konsuld", &["data", "inspect"]).await.ok().and_then(|said| said.parse::<Value>().ok());
+            Path::new("/var/lib/konsul/agent.json").exists()
+                || data.is_some_and(|data| !text(&data, "cluster_id").is_empty())
+        }
+    };
+    if is_used && !is_ours {
+        return Err(unmet(
+            "this host already belongs to a cluster of Konsul, and the switch would replace its data; nothing was changed. \
+             To use it for the move, stop Konsul, and move /var/lib/konsul away",
+        ));
+    }
+    Ok(is_used)
+}
+
+/// Checks that this host may form the cluster, or renew its management token.
+async fn check_first(host: &Installation, consul: &Client, forms: bool) -> anyhow::Result<()> {
+    if !host.is_server {
+        return Err(unmet(
+            "this host is a client of Consul; prepare a server first, and give this command the token that it prints",
+        ));
+    }
+    let peers: Vec<SocketAddr> = if forms { consul.get("/v1/status/peers").await? } else { Vec::new() };
+    for peer in peers.iter().map(SocketAddr::ip).filter(|ip| std::net::UdpSocket::bind((*ip, 0)).is_err()) {
+        if timeout(Duration::from_secs(1), TcpStream::connect((peer, PEER))).await.is_ok_and(|it| it.is_ok()) {
+            return Err(unmet(format!(
+                "the server {peer} is already prepared, and this would form a second cluster; nothing was changed. Use \
+                 `sudo konsulctl migrate prepare -` with the token that the command prints there"
+            )));
+        }
+    }
+    if may_hide_entries(consul).await? {
+        return Err(unmet("the move needs a management token of Consul; name a file that has it with --token-file"));
+    }
+    Ok(())
+}
+
+/// Writes the files, and starts Konsul with them.
+async fn install(setup: &Setup, konsul: &Client) -> anyhow::Result<()> {
+    let host = &setup.installation;
+    if Installation::load().is_ok_and(|before| before == *host) && setup.files.iter().all(|file| file.path.exists()) {
+        return Ok(());
+    }
+    let (config, others): (Vec<_>, Vec<_>) = setup.files.iter().partition(|file| file.path == Path::new(CONFIG));
+    others.iter().try_for_each(|file| save(&file.path, &file.content, file.readers))?;
+    for file in config {
+        let draft = system::own("konsul.toml");
+        save(&draft, &file.content, Readers::Root)?;
+        let checked = system::run("konsuld", &["--check-config", "--config", &draft.display().to_string()]).await;
+        checked.map_err(|error| unmet(format!("Konsul refuses the settings of Consul: {error}")))?;
+        system::remove(&draft)?;
+        if let Ok(before) = fs::read(CONFIG) {
+            save(Path::new(&format!("{CONFIG}.before-migrate")), before, Readers::All)?;
+        }
+        // The side ports have to be in force before Konsul's configuration names those of Consul.
+        host.install_drop_ins()?;
+        save(&file.path, &file.content, file.readers)?;
+    }
+    let variables = TLS_VARIABLES.iter().filter_map(|name| Some(format!("{name}={}\n", env::var(name).ok()?)));
+    save(&system::own("environment"), variables.collect::<String>(), Readers::Root)?;
+    systemctl(&["daemon-reload"]).await?;
+    systemctl(&["stop", "konsul.service", "konsul-*.socket"]).await?;
+    systemctl(&["enable", "--now", "--no-block", "konsul.service", "konsul-backup.timer", "konsul-verify.timer"])
+        .await?;
+    let started = konsul.json_within::<Value>(&ApiRequest::get("/health/live"), START).await;
+    started.context("Konsul does not start; see `journalctl --unit konsul`")?;
+    save(&Installation::path(), serde_json::to_vec_pretty(host)?, Readers::Root)
+}
+
+/// Gives the cluster Consul's access control, so that its side ports are no back door, and the state of the move.
+async fn begin(consul: &Client, context: &Context) -> anyhow::Result<()> {
+    let konsul = &context.client;
+    let mut record = Record::after(0, Duration::ZERO, konsul).await?;
+    record.state.accessor = match consul.get::<Value>("/v1/acl/token/self").await {
+        Ok(token) => Some(text(&token, "AccessorID").to_owned()),
+        Err(error) if error.status() == Some(401) => None,
+        Err(error) => return Err(error.into()),
+    };
+    if record.state.accessor.is_some() {
+        Mirror::default().copy_to_konsul(consul, context, &DnsTokens::new()).await?;
+    }
+    if record.index == 0 {
+        attempt::reserve_indexes(Raft::of(consul).await?.last_index + INDEX_LEAD, konsul).await?;
+    }
+    anyhow::ensure!(record.write(konsul).await?, "another command has changed the move meanwhile; repeat this one");
+    Ok(())
+}
+
+/// Creates the token for the other hosts, if there are any. Its part for servers ends when all of them have joined.
+async fn invitation(host: &Installation, konsul: &Client) -> anyhow::Result<Option<String>> {
+    let end = Instant::now() + START;
+    while !record::prepared(konsul).await?.contains_key(&host.name) {
+        anyhow::ensure!(Instant::now() < end, "this host does not report; see `systemctl status konsul-migrate`");
+        sleep(LOOK).await;
+    }
+    let consul = host.consul(Target::Owner, Record::read(konsul).await?.state.token(konsul).await?);
+    let joined = record::joined(konsul).await?;
+    if crate::cmd::discovery::import::mirror::members(&consul).await?.is_subset(&joined) {
+        return Ok(None);
+    }
+    let servers = attempt::servers(&consul).await?.iter().filter(|server| !joined.contains(&server.node)).count();
+    let create = async |role, uses| {
+        let request = JoinTokenRequest { ttl: Some("24h".to_owned()), uses, role: Some(role), autoscale: None };
+        let answer: JoinTokenAnswer = konsul.json(&ApiRequest::post("/v1/cluster/join-token").json(&request)?).await?;
+        anyhow::Ok(answer.token)
+    };
+    let for_servers =
+        if servers > 0 { create(JoinRole::Voter, Some(u32::try_from(servers)?)).await? } else { String::new() };
+    Ok(Some(format!("{for_servers}{SEPARATOR}{}", create(JoinRole::Agent, None).await?)))
+}

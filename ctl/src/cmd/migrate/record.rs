@@ -1,0 +1,219 @@
+//! The state of the move and the reports of the hosts, which the cluster of Konsul stores.
+
+use crate::{
+    client::{ApiRequest, Client},
+    exit::unmet,
+    json::text,
+    path::Path,
+};
+use anyhow::{Context as _, ensure};
+use hyper::header::HeaderValue;
+use konsul_api::catalog::{NodeKind, NodeOverview};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+const STATE: &str = "/v1/internal/migration/state";
+/// A record has a limited size, so its lists are cut.
+const LINES_MAX: usize = 200;
+const LINE_CHARS_MAX: usize = 400;
+
+/// The step of the move. `Prepared` and `Switched` last; all others belong to an attempt to get from one of them to the other.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Step {
+    #[default]
+    Prepared,
+    Copying,
+    EndingServers,
+    EndingClients,
+    EndingLeader,
+    Switched,
+    StartingConsul,
+    Holding,
+}
+
+impl Step {
+    /// Returns the step to which a failed attempt returns.
+    pub(super) fn origin(self) -> Self {
+        match self {
+            Self::Prepared | Self::Copying | Self::EndingServers | Self::EndingClients | Self::EndingLeader => {
+                Self::Prepared
+            }
+            Self::Switched | Self::StartingConsul | Self::Holding => Self::Switched,
+        }
+    }
+
+    pub(super) fn is_of_attempt(self) -> bool {
+        self != self.origin()
+    }
+
+    pub(super) fn in_words(self) -> &'static str {
+        match self {
+            Self::Prepared => "Consul serves the clients",
+            Self::Copying => "checking the hosts and copying, while Consul serves the clients",
+            Self::EndingServers => "ending Consul on its followers; writes wait",
+            Self::EndingClients => "ending Consul on its clients, and copying the last changes",
+            Self::EndingLeader => "ending Consul on its leader",
+            Self::Switched => "Konsul serves the clients",
+            Self::StartingConsul => "starting Consul on other ports and copying, while Konsul serves the clients",
+            Self::Holding => "copying the last changes; requests wait",
+        }
+    }
+}
+
+/// The state of the move. Every change is conditional, so an attempt either succeeds or fails for all hosts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct State {
+    pub(super) step: Step,
+    /// The number of the current or last attempt.
+    pub(super) attempt: u64,
+    /// The server that conducts it.
+    pub(super) coordinator: String,
+    /// The accessor of a management token that both systems have; `None`: Consul has no access control.
+    pub(super) accessor: Option<String>,
+    /// Whether Consul has a single server, whose majority cannot be taken.
+    pub(super) has_one_server: bool,
+    /// The hosts that do not take part.
+    pub(super) without: BTreeSet<String>,
+    pub(super) accepts_losses: bool,
+    /// What the attempt leaves behind, or would have left behind.
+    pub(super) losses: Vec<String>,
+    /// The reason why the last attempt has failed.
+    pub(super) failure: Option<String>,
+    /// The time for which the last attempt kept clients from writing.
+    pub(super) pause_ms: Option<u64>,
+}
+
+/// The progress of a host in one step.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Progress {
+    #[default]
+    Working,
+    Done,
+    Failed(String),
+}
+
+/// The report of a host. Only the administrators of servers can read it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Report {
+    pub(super) attempt: u64,
+    pub(super) step: Step,
+    pub(super) progress: Progress,
+    pub(super) is_server: bool,
+    /// The settings, services and checks of the host that stay behind.
+    pub(super) losses: Vec<String>,
+    /// The accessor of the token with which its agent of Consul answers DNS queries.
+    pub(super) dns_token: Option<String>,
+    /// The Raft term that its server of Consul had when it was ended.
+    pub(super) term: Option<u64>,
+    /// On the way back: the secret with which the host will register its services in Consul.
+    pub(super) secret: Option<String>,
+}
+
+pub(super) type Reports = BTreeMap<String, Report>;
+
+impl Report {
+    /// Returns the progress in the current step.
+    pub(super) fn progress_in(&self, state: &State) -> &Progress {
+        if self.attempt == state.attempt && self.step == state.step { &self.progress } else { &Progress::Working }
+    }
+
+    pub(super) async fn write(&self, konsul: &Client) -> anyhow::Result<()> {
+        let request = ApiRequest::put("/v1/internal/migration/report").json(self)?;
+        ensure!(konsul.json::<bool>(&request).await?, "another process reports for this host");
+        Ok(())
+    }
+}
+
+/// Returns the names of the servers and agents of Konsul.
+pub(super) async fn joined(konsul: &Client) -> anyhow::Result<BTreeSet<String>> {
+    let nodes: Vec<NodeOverview> = konsul.get("/v1/cluster/nodes").await?;
+    let joined = nodes.into_iter().filter(|node| matches!(node.kind, Some(NodeKind::Server | NodeKind::Agent)));
+    Ok(joined.map(|node| node.name).collect())
+}
+
+/// Returns the reports of all hosts that were ever prepared.
+pub(super) async fn reports(konsul: &Client) -> anyhow::Result<Reports> {
+    Ok(konsul.get("/v1/internal/migration/reports").await?)
+}
+
+/// Returns the reports of the prepared hosts that still belong to the cluster.
+pub(super) async fn prepared(konsul: &Client) -> anyhow::Result<Reports> {
+    let joined = joined(konsul).await?;
+    Ok(reports(konsul).await?.into_iter().filter(|(name, _)| joined.contains(name)).collect())
+}
+
+/// Limits a list to what a record can hold.
+pub(super) fn shortened(lines: impl IntoIterator<Item = String>) -> Vec<String> {
+    let mut lines = lines.into_iter().collect::<BTreeSet<_>>().into_iter();
+    let mut kept: Vec<String> =
+        lines.by_ref().take(LINES_MAX).map(|it| it.chars().take(LINE_CHARS_MAX).collect()).collect();
+    kept.extend((lines.len() > 0).then(|| format!("{} more; `konsulctl migrate plan` lists them", lines.len())));
+    kept
+}
+
+/// Formats the first 32 of these hexadecimal digits as a UUID.
+pub(super) fn uuid(digits: &str) -> String {
+    [0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &digits[part]).join("-")
+}
+
+/// The state as it was read.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Record {
+    pub(super) state: State,
+    /// 0: there is no state yet.
+    pub(super) index: u64,
+}
+
+impl Record {
+    /// Reads the state. If it still has the index `seen`, waits for a change for at most `wait`.
+    pub(super) async fn after(seen: u64, wait: Duration, konsul: &Client) -> anyhow::Result<Self> {
+        let answer = konsul.ask(&ApiRequest::get(STATE).until_passed(seen, wait)).await?;
+        let index = answer.index().context("the state of the move has no index")?;
+        Ok(answer.json::<Option<State>>().await?.map(|state| Self { state, index }).unwrap_or_default())
+    }
+
+    /// Reads the state of a Konsul that may be starting.
+    pub(super) async fn within(patience: Duration, konsul: &Client) -> anyhow::Result<Self> {
+        konsul.json_within::<Value>(&ApiRequest::get(STATE), patience).await.context("read the state of the move")?;
+        Self::after(0, Duration::ZERO, konsul).await
+    }
+
+    /// Reads the state, which must exist.
+    pub(super) async fn read(konsul: &Client) -> anyhow::Result<Self> {
+        let record = Self::after(0, Duration::ZERO, konsul).await?;
+        if record.index == 0 {
+            return Err(unmet("no move is prepared; run `sudo konsulctl migrate prepare` on a server of Consul"));
+        }
+        Ok(record)
+    }
+
+    /// Writes this state. Returns `false` if the stored one has changed since it was read.
+    pub(super) async fn write(&self, konsul: &Client) -> anyhow::Result<bool> {
+        let request = ApiRequest::put(Path::new(STATE).with("cas", &self.index)).json(&self.state)?;
+        Ok(konsul.json(&request).await?)
+    }
+}
+
+impl State {
+    /// Returns the secret of the management token, which only servers of Konsul can reveal. It is empty without access control.
+    pub(super) async fn token(&self, konsul: &Client) -> anyhow::Result<HeaderValue> {
+        let Some(accessor) = &self.accessor else { return Ok(HeaderValue::from_static("")) };
+        match konsul.get::<Value>(format!("/v1/acl/token/{accessor}")).await {
+            Ok(token) => Ok(HeaderValue::from_str(text(&token, "SecretID"))?),
+            Err(error) if error.status() == Some(403) => Err(unmet(format!(
+                "the management token {accessor}, which `migrate prepare` was given, no longer exists in Konsul; \
+                 name a management token of Consul with --token-file of `migrate {}`",
+                if self.step.origin() == Step::Prepared { "prepare" } else { "back" }
+            ))),
+            Err(error) => Err(error.into()),
+        }
+    }
+}

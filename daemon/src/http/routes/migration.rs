@@ -1,0 +1,212 @@
+//! `/v1/internal/migration/*`: the parts of `konsulctl migrate` that need the cluster. Only administrators of a host may use them.
+//!
+//! The hosts coordinate the move from Consul through internal records: one with its state, and one report for each host. `konsulctl`
+//! defines their content. They are not keys, because the move replaces all keys, and because clients must not be able to change them.
+
+use crate::backup::{self, Chunker, KeyEntry, Origin};
+use crate::checks::{ChecksError, Job};
+use crate::cluster::audit::event;
+use crate::http::audited::Attempt;
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::client::Client;
+use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::protocol::headers;
+use crate::http::protocol::upload::{self, Limit, Upload};
+use crate::http::route::{Acl, Handler, Method, Param, Reads, RequestBody, Route, RouteBuilder};
+use crate::http::routes::snapshot::consul::receive;
+use crate::http::routes::{agent, prepared_query, session};
+use crate::http::servers::AgentContext;
+use crate::raft::Consistency;
+use konsul_api::kv::KvEntry;
+use konsul_api::number::to_u64;
+use konsul_state::{Index, WriteRecord};
+use serde_json::{Map, Value, json};
+use std::fs::File;
+use std::io::{BufReader, Seek as _};
+use tokio::time::{Instant, timeout_at};
+use uuid::Uuid;
+
+pub(crate) const ROUTES: &[Route] = &[
+    route(Method::Get, "/v1/internal/migration/state", "Read the state of the move from Consul")
+        .reads(Reads::Blocking)
+        .handler(Handler::Member(|context, request, _| Box::pin(state(context, request)))),
+    route(Method::Put, "/v1/internal/migration/state", "Replace the state of the move")
+        .params(&[CAS])
+        .body(JSON)
+        .handler(Handler::Member(|context, request, body| Box::pin(set_state(context, request, body)))),
+    route(Method::Put, "/v1/internal/migration/report", "Replace the report of this host")
+        .body(JSON)
+        .handler(Handler::Member(|context, request, body| Box::pin(report(context, request, body)))),
+    route(Method::Get, "/v1/internal/migration/reports", "Read the reports of all hosts")
+        .handler(Handler::Member(|context, request, _| Box::pin(reports(context, request)))),
+    route(Method::Put, "/v1/internal/migration/keys", "Replace all keys by those of Consul")
+        .params(&[COUNT, BEYOND])
+        .body(RequestBody::Bytes { about: "One entry of `/v1/kv` in each line." })
+        .handler(Handler::Member(|context, request, body| Box::pin(keys(context, request, body)))),
+    route(Method::Put, "/v1/internal/migration/session/{id}", "Create a session with the id that it has in Consul")
+        .params(&[ID])
+        .body(JSON)
+        .handler(Handler::Member(|context, request, body| {
+            Box::pin(async move { session::create(context, request, body, id(context, request)?).await })
+        })),
+    route(
+        Method::Put,
+        "/v1/internal/migration/query/{id}",
+        "Create a prepared query with the id that it has in Consul",
+    )
+    .params(&[ID])
+    .body(JSON)
+    .handler(Handler::Member(|context, request, body| {
+        Box::pin(async move { prepared_query::create(context, request, body, id(context, request)?).await })
+    })),
+    route(
+        Method::Get,
+        "/v1/internal/migration/definitions",
+        "Read the definitions of the services and checks of this host",
+    )
+    .handler(Handler::Agent(|context, request, _| Box::pin(definitions(context, request)))),
+];
+
+const CAS: Param = Param::new("cas", "The index of the state that is replaced; 0: there is none.");
+const COUNT: Param = Param::new("count", "The number of entries in the body.");
+const BEYOND: Param = Param::new("beyond", "The log continues beyond this index, and so do the indexes of all keys.");
+const ID: Param = Param::new("id", "A UUID.");
+const JSON: RequestBody = RequestBody::Bytes { about: "An object in JSON." };
+
+const STATE: &[u8] = b"migration/state";
+const REPORTS: &str = "migration/report/";
+const RECORD: Limit = Limit { bytes_max: 128 << 10, advice: "Shorten its lists." };
+
+const fn route(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
+    RouteBuilder::new(method, template, summary).acl(Acl::Administrator)
+}
+
+/// Refuses the administrator of an agent, whose permissions end at that host.
+fn require_server(context: &Context, request: &ApiRequest<'_>) -> Result<(), ApiError> {
+    match request.client {
+        Client::Local(_) => Ok(()),
+        Client::Agent(_) | Client::Remote(_) | Client::Encrypted(..) => {
+            Err(context.only_for_administrators(request, "do this", ""))
+        }
+    }
+}
+
+fn id(context: &Context, request: &ApiRequest<'_>) -> Result<Uuid, ApiError> {
+    require_server(context, request)?;
+    Uuid::try_parse_ascii(request.rest).map_err(|_| ApiError::bad_request("the id is not a UUID"))
+}
+
+/// Returns a record and its index, including every acknowledged change.
+async fn record(context: &Context, key: &[u8]) -> Result<(Vec<u8>, Index), ApiError> {
+    let view = context.view(Consistency::Leader).await?;
+    Ok(view.record(key)?.map_or_else(|| (b"null".to_vec(), Index::ZERO), |(value, index)| (value.to_vec(), index)))
+}
+
+async fn state(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    let mut changes = context.cluster.consensus.watches().on_cluster();
+    let end = Instant::now() + request.options.wait;
+    loop {
+        changes.mark_unchanged();
+        let (state, index) = record(context, STATE).await?;
+        let is_known = request.options.seen == Some(index.get());
+        if !is_known || Instant::now() >= end || context.stop.is_cancelled() {
+            let mut response = request.json(state);
+            headers::read_meta(response.headers_mut(), index, context.contact());
+            return Ok(response);
+        }
+        tokio::select! {
+            () = context.stop.cancelled() => {}
+            _changed_or_over = timeout_at(end, changes.changed()) => {}
+        }
+    }
+}
+
+/// Writes a record if it has this index. Responds with whether it had.
+async fn write(context: &Context, request: &ApiRequest<'_>, (key, index): (&[u8], u64), body: Upload) -> ApiResult {
+    let value = upload::read(body, RECORD).await?;
+    serde_json::from_slice::<Map<String, Value>>(&value).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let written = context.cluster.consensus.propose(&WriteRecord { key, value: &value, index }).await?;
+    Ok(request.serialized(&written.outcome))
+}
+
+async fn set_state(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    require_server(context, request)?;
+    write(context, request, (STATE, request.query.uint(CAS.name)?.unwrap_or(0)), body).await
+}
+
+async fn report(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let key = format!("{REPORTS}{}", request.node_name).into_bytes();
+    let (_, index) = record(context, &key).await?;
+    write(context, request, (&key, index.get()), body).await
+}
+
+async fn reports(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    require_server(context, request)?;
+    let view = context.view(Consistency::Leader).await?;
+    let mut reports = Map::new();
+    for record in view.records_under(REPORTS.as_bytes())? {
+        let (key, report, _) = record?;
+        let report =
+            serde_json::from_slice(report).map_err(|error| ApiError::Unexpected { what: error.to_string() })?;
+        reports.insert(String::from_utf8_lossy(&key[REPORTS.len()..]).into_owned(), report);
+    }
+    Ok(request.serialized(&reports))
+}
+
+/// Replaces the keys as a restore does. So it is atomic, and no index or lock index is lower than it was in Consul.
+async fn keys(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    require_server(context, request)?;
+    let count = request.query.uint(COUNT.name)?.ok_or_else(|| ApiError::bad_request("Missing count"))?;
+    let origin = Origin { cluster_id: None, index: request.query.uint(BEYOND.name)?.unwrap_or(0) };
+    let limits = context.host.limits.hold();
+    let lines = receive(body, &context.host.work_dir, limits.restore_bytes_max).await?;
+    let (mut chunker, chunks) = Chunker::channel();
+    // The task ends when its entries are no longer received.
+    drop(context.tasks.spawn_blocking(move || {
+        let read = read_entries(lines, limits.value_bytes_max, &mut chunker);
+        chunker.end(read);
+    }));
+    let attempt = Attempt::begin(context, request, event::KV_RESTORE, format!("{count} keys of Consul"));
+    let consensus = context.cluster.consensus.clone();
+    // Runs in its own task, so that a client that disconnects leaves no staged entries behind.
+    let replacing = context.tasks.spawn(async move {
+        let replaced = backup::replace(&consensus, origin, count, chunks).await.map_err(ApiError::from);
+        attempt.end(&replaced);
+        replaced
+    });
+    Ok(request.serialized(&replacing.await??.index.get()))
+}
+
+fn read_entries(mut lines: File, value_bytes_max: u64, to: &mut Chunker) -> Result<(), String> {
+    lines.rewind().map_err(|error| error.to_string())?;
+    for entry in serde_json::Deserializer::from_reader(BufReader::new(lines)).into_iter() {
+        let KvEntry { key, value, flags, lock_index, create_index, .. } = entry.map_err(|error| error.to_string())?;
+        if to_u64(value.len()) > value_bytes_max {
+            return Err(format!("the value of {key:?} has {} bytes; raise `http.value_bytes_max`", value.len()));
+        }
+        if to.put(KeyEntry { key: key.into_bytes(), value, flags, lock_index, create_index }).is_err() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Lists what is needed to register the services and checks of this host with an agent of Consul. It may contain secrets.
+async fn definitions(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
+    let own = context.agent.own().await?;
+    let list = move || {
+        let is_in_file = |origin| origin == konsul_state::Origin::File;
+        let services = own.services()?;
+        let services = services.iter().map(|row| &row.value);
+        let services = services.map(|it| json!({ "Service": agent::described(it), "IsInFile": is_in_file(it.origin) }));
+        let checks = own.checks()?;
+        let checks = checks.iter().map(|row| &row.value).map(|it| {
+            let check = json!({ "CheckID": it.id, "Name": it.name, "Notes": it.notes, "ServiceID": it.service_id,
+                "Status": it.status.word(), "Output": it.output });
+            let job = Job::decode(it.job).map(|job| job.definition());
+            json!({ "Check": check, "ChkType": job, "IsInFile": is_in_file(it.origin) })
+        });
+        Ok::<_, ChecksError>(json!({ "Services": services.collect::<Value>(), "Checks": checks.collect::<Value>() }))
+    };
+    request.written(context.workers, move || Ok(list()?.to_string().into_bytes())).await
+}

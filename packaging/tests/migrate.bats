@@ -1,0 +1,304 @@
+#!/usr/bin/env bats
+# The move from a real Consul and back, on five hosts, while its clients run and are never reconfigured.
+# `scripts/test migrate` runs it. KEYS is the number of further keys [10000]. The tests print the pauses, but do not judge them.
+# The tests depend on each other and run in this order.
+
+load hosts
+load consul
+
+setup_file() {
+  local n
+  export HOSTS="1 2 3 4 5"
+  hosts_up km
+  export CLIENTS=$HOSTS_DIR/clients
+  hosts_user "$REPO/runbooks/migrate-from-consul.md"
+  consul_begin >/dev/null
+  fill bulk/ "${KEYS:-10000}"
+  for n in $HOSTS; do
+    download "$n" "$PACKAGES"/konsul_*.deb konsul.deb
+    as_alice "$n" "sudo apt install ./konsul.deb" >/dev/null
+  done
+  as_alice 1 "echo $MANAGEMENT >consul.token"
+  mkdir "$CLIENTS"
+  touch "$CLIENTS"/{written,faults,pauses,progress}
+  "$BATS_TEST_DIRNAME/consul_clients.py" "$CLIENTS" "$APP" "$HOSTS_NAME"-{1..5} >"$CLIENTS/log" 2>&1 3>&- &
+  echo $! >"$HOSTS_DIR/clients.pid"
+  "$BATS_TEST_DIRNAME/patroni_member.py"
+  ip netns exec "$HOSTS_NAME-4" "$BATS_TEST_DIRNAME/patroni_member.py" "$CLIENTS" "$APP" >>"$CLIENTS/log" 2>&1 3>&- &
+  echo $! >"$HOSTS_DIR/patroni.pid"
+  wait_until "Patroni leads" 60 manage GET kv/service/test/leader
+  wait_until "the services pass" 60 has_services web db worker
+}
+
+teardown_file() {
+  local file
+  for file in "$HOSTS_DIR"/*.pid; do kill "$(cat "$file")" || true; done
+  hosts_down
+}
+
+teardown() { if_failed tell; }
+
+tell() {
+  local n
+  tail "$CLIENTS"/{log,faults}
+  on 1 konsulctl migrate status
+  for n in $HOSTS; do on "$n" journalctl --no-pager --lines=12 --unit=konsul-migrate.service; done
+  hosts_tell
+}
+
+has_services() {
+  local name
+  for name in "$@"; do [[ $(manage GET "health/service/$name?passing" | jq length) == 1 ]] || return; done
+}
+
+# serves SYSTEM HOST...: returns whether this system has the port of each host, and accepts writes.
+serves() {
+  local n code=200
+  [[ $1 == konsul ]] || code=404
+  for n in "${@:2}"; do
+    [[ $(api "$n" "$MANAGEMENT" GET cluster/leader --max-time 2 --output /dev/null --write-out '%{http_code}') == "$code" ]] || return
+    api "$n" "$APP" PUT kv/probe --fail --max-time 2 || return
+  done
+}
+
+has_progressed() { (($(grep --count --line-regexp "$1" "$CLIENTS/progress") > $2)); }
+
+# clients_are_whole [KINDS]: checks that no acknowledged write is missing, that the clients go on, and that they have seen no fault except
+# for these kinds. Forgets the faults.
+clients_are_whole() {
+  local written name
+  for name in lock/brief lock/lasting index; do
+    wait_until "the client of $name goes on" 60 has_progressed "$name" "$(grep --count --line-regexp "$name" "$CLIENTS/progress")"
+  done
+  written=$(<"$CLIENTS/written")
+  manage GET 'kv/app/?keys' | jq --raw-output '.[]' >"$BATS_TEST_TMPDIR/keys"
+  ! grep --invert-match --line-regexp --fixed-strings --file="$BATS_TEST_TMPDIR/keys" <<<"$written" || return 1
+  ! grep --invert-match --extended-regexp "^(${1:-none}):" "$CLIENTS/faults" || return 1
+  : >"$CLIENTS/faults"
+  [[ ! -s $CLIENTS/log ]]
+}
+
+print_pauses() {
+  awk -v what="$1" '$3 > most[$1] { most[$1] = $3 } END { printf "# %s: writes paused for %.2f s, DNS for %.2f s\n", what, most["write"], most["dns"] }' \
+    "$CLIENTS/pauses" >&3
+}
+
+leader_key() { manage GET kv/service/test/leader | jq --raw-output '.[0].Session'; }
+
+watched_is() { [[ $(on 5 cat /opt/consul/watched) == consul*"$(printf %s "$1" | base64)"* ]]; }
+
+is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migrate switch"* ]]; }
+
+@test "the plan changes nothing, and finds that nothing stays behind" {
+  run documented 1 "sudo konsulctl migrate plan --token-file consul.token"
+  echo "$output"
+  [[ $status -eq 0 && $output == *"acl.tokens.default in /etc/consul.d/acl.json"*"Nothing stays behind"* ]]
+  on 1 test ! -e /var/lib/konsul-migrate
+  run on 1 konsulctl migrate switch
+  [[ $status -eq 3 && $output == *"not prepared"* ]]
+}
+
+@test "one command prepares each host, and a host that is not prepared stops the switch" {
+  run on 4 konsulctl migrate prepare
+  [[ $status -eq 3 && $output == *"prepare a server first"* ]]
+  run on 1 konsulctl migrate prepare
+  [[ $status -eq 3 && $output == *"needs a management token"* ]]
+  documented 1 "sudo konsulctl migrate prepare --token-file consul.token" | tee /dev/stderr | grep + >"$HOSTS_DIR/token"
+  run on 2 env CONSUL_HTTP_TOKEN="$MANAGEMENT" konsulctl migrate prepare
+  [[ $status -eq 3 && $output == *"second cluster"* ]]
+  for n in 2 3 4; do documented "$n" "sudo konsulctl migrate prepare -" <"$HOSTS_DIR/token"; done
+  run on 1 konsulctl migrate switch
+  [[ $status -eq 3 && $output == *"not prepared: n5."* ]]
+  documented 5 "sudo konsulctl migrate prepare -" <"$HOSTS_DIR/token"
+  wait_until "both systems agree" 30 is_ready
+  documented 1 "sudo konsulctl migrate status"
+  on 4 grep 'service_ttl = "5s" # from dns_config.service_ttl.\* in /etc/consul.d/consul.hcl' /etc/konsul/konsul.toml
+  # Neither the side ports nor an agent are a way around access control.
+  for path in kv/secret/a internal/migration/{state,reports,definitions}; do
+    for n in 1 5; do
+      [[ $(ip netns exec "$HOSTS_NAME-$n" curl --silent --noproxy '*' --output /dev/null --write-out '%{http_code}' "http://127.0.0.1:18500/v1/$path") == 403 ]]
+    done
+  done
+  serves consul 1 2 3 4 5
+  clients_are_whole
+}
+
+@test "a loss, a difference or a changed setting stops the switch before Consul is touched" {
+  manage PUT config '{"Kind": "service-defaults", "Name": "web"}'
+  # Only Consul's user can see this file.
+  on 5 install --directory --owner=consul --mode=0700 /srv
+  on 5 touch /srv/down
+  wait_until "the check fails in Consul" 30 eval '! has_services db'
+  run on 1 konsulctl migrate switch
+  echo "$output"
+  [[ $status -eq 3 && $output == *"check service:db on n5: critical in Consul, passing in Konsul"*"service-defaults web"*--accept-losses* ]]
+  on 5 sh -c 'rm /srv/down && chmod 0755 /srv'
+  manage DELETE config/service-defaults/web
+  put_file 4 /etc/consul.d/more.hcl <<<'dns_config { only_passing = true }'
+  run on 1 konsulctl migrate switch
+  [[ $status -eq 3 && $output == *"on n4: the configuration of Consul has changed"* ]]
+  on 4 konsulctl migrate prepare
+  on 4 grep 'only_passing = true' /etc/konsul/konsul.toml
+  wait_until "both systems agree" 30 is_ready
+  clients_are_whole
+}
+
+@test "after the switch each client has its data, its permissions, its session and its lock" {
+  # These changes come after the first copy.
+  manage DELETE "acl/token/$(token 00000000-0000-4000-8000-00000000000f gone 'key_prefix "" { policy = "write" }' | jq --raw-output '.AccessorID // empty')"
+  manage PUT catalog/deregister '{"Node": "mail"}'
+  manage PUT catalog/register '{"Node": "mail2", "Address": "10.9.0.3", "Service": {"Service": "smtp", "Port": 25}}'
+  responses >"$HOSTS_DIR/before"
+  session=$(leader_key)
+  : >"$CLIENTS/pauses"
+  documented 1 "sudo konsulctl migrate switch"
+  serves konsul 1 2 3 4 5
+  print_pauses "the switch with ${KEYS:-10000} keys"
+  responses | diff "$HOSTS_DIR/before" -
+  [[ $(leader_key) == "$session" ]]
+  ! grep --ignore-case demot "$CLIENTS/pg1.log" || false
+  [[ $(manage GET 'kv/bulk/?keys' | jq length) == "${KEYS:-10000}" ]]
+  has_services web db worker
+  clients_are_whole
+  # Konsul has the ports itself, and Consul cannot be started by mistake.
+  for n in $HOSTS; do
+    on "$n" systemctl start consul.service
+    [[ $(on "$n" systemctl is-active consul.service)$(on "$n" systemctl is-enabled consul.service) == inactivedisabled ]]
+    [[ $(on "$n" ss --listening --tcp --numeric --processes 'sport = 8500') == *'"konsuld"'* ]]
+  done
+  on 1 konsulctl migrate switch
+}
+
+@test "checks and watches run in Konsul" {
+  on 5 touch /srv/down
+  wait_until "the service leaves DNS" 20 eval '! resolves 4 db.service.consul'
+  on 5 rm /srv/down
+  wait_until "the service returns" 20 resolves 4 db.service.consul
+  manage PUT kv/app/color red
+  wait_until "the watch runs as Consul's user" 20 watched_is red
+}
+
+@test "after the way back Consul has an hour's writes, and all services two minutes later" {
+  kill "$(cat "$HOSTS_DIR/patroni.pid")"
+  fill hour/ 36000
+  manage DELETE 'kv/bulk/1?recurse'
+  token 00000000-0000-4000-8000-00000000000f new 'key_prefix "public/" { policy = "write" } service "cache" { policy = "write" }'
+  manage DELETE "acl/token/$(api 1 "$READER" GET acl/token/self | jq --raw-output .AccessorID)"
+  api 4 00000000-0000-4000-8000-00000000000f PUT agent/service/register --fail \
+    --data '{"Name": "cache", "Port": 6379, "Check": {"TCP": "127.0.0.1:8500", "Interval": "1s"}}'
+  manage PUT catalog/register '{"Node": "printer", "Address": "10.9.0.4", "Service": {"Service": "ipp"}}'
+  session=$(api 4 "$APP" PUT session/create --data '{"TTL": "1h"}' | jq --raw-output .ID)
+  manage PUT "kv/new-lock?acquire=$session"
+  responses >"$HOSTS_DIR/before"
+  keys() { manage GET "kv/$1/?recurse" | jq --compact-output 'map([.Key, .Value, .Flags])' | sha256sum; }
+  expected=$(keys bulk && keys hour)
+  : >"$CLIENTS/pauses"
+  documented 1 "sudo konsulctl migrate back"
+  end=$((SECONDS + 120))
+  wait_until "Consul serves" 30 serves consul 1 2 3 4 5
+  print_pauses "the way back"
+  [[ $(keys bulk && keys hour) == "$expected" ]]
+  # A placeholder keeps the lock of a session that Consul lacks.
+  manage GET kv/new-lock | jq --exit-status --arg id "$session" '.[0].Session | . and . != $id'
+  wait_until "the services pass" 30 has_services web db worker cache ipp smtp
+  responses | diff "$HOSTS_DIR/before" -
+  manage PUT kv/app/color green
+  wait_until "Consul runs the watch" 20 watched_is green
+  [[ $(on 5 systemctl is-active konsul-watch@consul-1.service) == inactive ]]
+  # Consul keeps its own lock indexes, and the indexes of what has not changed.
+  clients_are_whole 'fencing|quiet|session'
+  # Consul's agents overwrite the catalog every minute, and its leader removes unknown members.
+  sleep $((end > SECONDS ? end - SECONDS : 0))
+  has_services web db worker cache ipp smtp
+  manage DELETE 'kv/hour/?recurse'
+  manage DELETE 'kv/bulk/?recurse'
+}
+
+# migration PATH FILTER [SERVER]: reads the state or the reports from Konsul.
+migration() {
+  curl --silent --noproxy '*' --unix-socket "/proc/$(init_of "${3:-1}")/root/run/konsul/admin.sock" "http://localhost/v1/internal/migration/$1" |
+    jq --exit-status --raw-output "$2"
+}
+
+signal() { on "$2" systemctl kill --kill-whom=main --signal="$1" konsul-migrate.service; }
+
+# Starts a switch, and lets it advance to the step $1. One client is always paused, so that the attempt cannot pass a step unseen.
+# Sets `paused` to that host, and `coordinator` to that of Consul's leader.
+switch_until() {
+  local step attempt other=4
+  wait_until "both systems agree" 60 is_ready
+  wait_until "Konsul is healthy" 60 is_well
+  attempt=$(($(migration state .attempt) + 1))
+  paused=5
+  signal STOP "$paused"
+  on 1 systemd-run --unit=switch --collect konsulctl migrate switch
+  for step in copying ending_servers ending_clients ending_leader; do
+    wait_until "the step $step begins" 30 migration state ".attempt == $attempt and .step == \"$step\""
+    [[ $step != "$1" ]] || break
+    wait_until "host $other takes the step $step" 30 migration reports \
+      ".n$other | .attempt == $attempt and .step == \"$step\" and .progress == \"done\""
+    signal STOP "$other"
+    signal CONT "$paused"
+    read -r paused other <<<"$other $paused"
+  done
+  coordinator=$(migration state '.coordinator[1:]')
+  began=$SECONDS
+}
+
+# recovers SYSTEM WHAT HOST...: waits until the system serves these hosts, and prints the time since `switch_until` returned.
+recovers() {
+  wait_until "$1 serves" 60 serves "$1" "${@:3}"
+  echo "# $2: $1 serves after $((SECONDS - began)) s" >&3
+}
+
+is_over() { migration state '.step == "prepared" and .failure' "${1:-1}"; }
+
+@test "if the switch is killed at a step, Consul serves all hosts again" {
+  for step in ending_servers ending_clients ending_leader; do
+    switch_until "$step"
+    on 1 systemctl kill --signal=KILL switch.service
+    signal KILL "$coordinator"
+    wait_until "the attempt is over" 30 is_over
+    signal KILL "$paused"
+    recovers consul "killed at $step" 1 2 3 4 5
+  done
+  clients_are_whole 'fencing|quiet|session'
+}
+
+@test "if a host loses power at a step, Consul serves the others again, and that host when it returns" {
+  for fault in "copying leader" "ending_servers follower" "ending_clients client" "ending_leader leader"; do
+    switch_until "${fault% *}"
+    case ${fault#* } in
+      client) lost=4 ;;
+      follower) lost=$((coordinator % 3 + 1)) ;;
+      leader) lost=$coordinator ;;
+    esac
+    host_stop "$lost"
+    [[ $paused == "$lost" ]] || signal CONT "$paused"
+    wait_until "the attempt is over" 30 is_over "$((lost % 3 + 1))"
+    # shellcheck disable=SC2086 # hosts are words
+    recovers consul "$fault off" ${HOSTS/$lost/}
+    host_boot "$lost"
+    wait_until "Consul serves all hosts" 60 serves consul 1 2 3 4 5
+  done
+  clients_are_whole 'fencing|quiet|session'
+}
+
+@test "the switch goes on if it is killed before Consul is touched, and hosts finish by themselves after its decision" {
+  switch_until copying
+  on 1 systemctl kill --signal=KILL switch.service
+  signal KILL "$coordinator"
+  signal KILL "$paused"
+  wait_until "the switch is decided" 60 migration state '.step == "switched"'
+  began=$SECONDS
+  signal KILL 1
+  signal KILL 5
+  host_stop 3
+  recovers konsul "killed, and a server off, after the decision" 1 2 4 5
+  host_boot 3
+  on 1 konsulctl migrate switch
+  serves konsul 1 2 3 4 5
+  [[ $(on 3 systemctl is-active consul.service) == inactive ]]
+  has_services web db worker cache ipp smtp
+  clients_are_whole 'fencing|quiet|session'
+}
