@@ -43,7 +43,7 @@ tell() {
   tail "$CLIENTS"/{log,faults}
   on 1 konsulctl migrate status
   for n in $HOSTS; do on "$n" journalctl --no-pager --lines=12 --unit=konsul-migrate.service; done
-  hosts_tell
+  for n in $HOSTS; do on "$n" journalctl --no-pager --lines=8 --unit=konsul.service --unit=consul.service; done
 }
 
 has_services() {

@@ -134,12 +134,7 @@ step_grafana() {
     node grafana/tests/schema.mjs grafana/dashboards/*.json &&
     in_own_network grafana/tests/live.py
 }
-# One runbook describes how to leave for Consul. If Consul cannot be fetched, that page is skipped.
-step_runbooks() {
-  # shellcheck source=/dev/null
-  . scripts/lib/consul.bash && { consul_program "$PWD" >/dev/null || true; } &&
-    in_own_network runbooks/tests/run
-}
+step_runbooks() { in_own_network runbooks/tests/run; }
 install_cargo_deny() {
   local prefix=$PWD/target/cargo-deny
   PATH=$PATH:$prefix/bin

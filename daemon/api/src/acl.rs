@@ -362,3 +362,9 @@ pub struct AgentRule {
     /// `deny`, `read`, `list` or `write`.
     pub level: String,
 }
+
+/// Returns the description of the token with which this host registers its services in Consul after `konsulctl migrate back`. The
+/// administrators of the host may read its secret.
+pub fn description_for_way_back(host: &str) -> String {
+    format!("The services of {host}, after `konsulctl migrate back`")
+}

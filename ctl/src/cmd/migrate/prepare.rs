@@ -6,7 +6,7 @@ use super::{
         self, CONFIG, Installation, PEER, Raft, Setup, Target,
         system::{self, Readers, save, systemctl},
     },
-    record::{self, Record},
+    record::{self, Record, Report},
 };
 use crate::{
     bearer,
@@ -115,8 +115,10 @@ pub(super) async fn run(args: &Prepare, context: &Context) -> anyhow::Result<Exi
         Box::pin(begin(&consul, context)).await?;
     }
     Record::read(konsul).await?;
-    systemctl(&["enable", "konsul-migrate.service"]).await?;
-    systemctl(&["restart", "konsul-migrate.service"]).await?;
+    systemctl(&["stop", "konsul-migrate.service"]).await?;
+    // So the host counts as prepared as soon as this command returns.
+    Report { is_server: host.is_server, ..Report::default() }.write(konsul).await?;
+    systemctl(&["enable", "--now", "konsul-migrate.service"]).await?;
     let token = if host.is_server && join.is_none() { invitation(host, konsul).await? } else { None };
     let prepared = Prepared { host: host.name.clone(), stays_behind: host.losses.clone(), token };
     context.output.result(&prepared, || in_words(&prepared))
@@ -149,16 +151,16 @@ async fn is_member(konsul: &Client) -> anyhow::Result<bool> {
         systemctl(&["start", "--no-block", "konsul.service"]).await?;
     }
     let patience = if is_ours { START } else { Duration::ZERO };
-    let is_used = match konsul.json_within::<ClusterStatus>(&ApiRequest::get("/v1/cluster/status"), patience).await {
-        Ok(status) => !status.cluster_id.is_empty(),
-        Err(error) if is_ours => return Err(error.into()),
-        Err(_stopped) => {
-            let data =
-                system::run("konsuld", &["data", "inspect"]).await.ok().and_then(|said| said.parse::<Value>().ok());
-            Path::new("/var/lib/konsul/agent.json").exists()
-                || data.is_some_and(|data| !text(&data, "cluster_id").is_empty())
-        }
-    };
+    let status = ApiRequest::get("/v1/cluster/status");
+    let is_used = Path::new("/var/lib/konsul/agent.json").exists()
+        || match konsul.json_within::<ClusterStatus>(&status, patience).await {
+            Ok(status) => !status.cluster_id.is_empty(),
+            Err(error) if is_ours => return Err(error.into()),
+            Err(_stopped) => {
+                let data = system::run("konsuld", &["data", "inspect"]).await.unwrap_or_default();
+                data.parse::<Value>().is_ok_and(|data| !text(&data, "cluster_id").is_empty())
+            }
+        };
     if is_used && !is_ours {
         return Err(unmet(
             "this host already belongs to a cluster of Konsul, and the switch would replace its data; nothing was changed. \
@@ -245,7 +247,7 @@ async fn begin(consul: &Client, context: &Context) -> anyhow::Result<()> {
 async fn invitation(host: &Installation, konsul: &Client) -> anyhow::Result<Option<String>> {
     let end = Instant::now() + START;
     while !record::prepared(konsul).await?.contains_key(&host.name) {
-        anyhow::ensure!(Instant::now() < end, "this host does not report; see `systemctl status konsul-migrate`");
+        anyhow::ensure!(Instant::now() < end, "this host is not in Konsul's catalog; see `journalctl --unit konsul`");
         sleep(LOOK).await;
     }
     let consul = host.consul(Target::Owner, Record::read(konsul).await?.state.token(konsul).await?);

@@ -113,8 +113,6 @@ pub(super) struct Report {
     pub(super) dns_token: Option<String>,
     /// The Raft term that its server of Consul had when it was ended.
     pub(super) term: Option<u64>,
-    /// On the way back: the secret with which the host will register its services in Consul.
-    pub(super) secret: Option<String>,
 }
 
 pub(super) type Reports = BTreeMap<String, Report>;
@@ -157,11 +155,6 @@ pub(super) fn shortened(lines: impl IntoIterator<Item = String>) -> Vec<String> 
         lines.by_ref().take(LINES_MAX).map(|it| it.chars().take(LINE_CHARS_MAX).collect()).collect();
     kept.extend((lines.len() > 0).then(|| format!("{} more; `konsulctl migrate plan` lists them", lines.len())));
     kept
-}
-
-/// Formats the first 32 of these hexadecimal digits as a UUID.
-pub(super) fn uuid(digits: &str) -> String {
-    [0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &digits[part]).join("-")
 }
 
 /// The state as it was read.

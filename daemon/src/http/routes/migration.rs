@@ -14,9 +14,10 @@ use crate::http::protocol::headers;
 use crate::http::protocol::upload::{self, Limit, Upload};
 use crate::http::route::{Acl, Handler, Method, Param, Reads, RequestBody, Route, RouteBuilder};
 use crate::http::routes::snapshot::consul::receive;
-use crate::http::routes::{agent, prepared_query, session};
+use crate::http::routes::{acl, agent, prepared_query, session};
 use crate::http::servers::AgentContext;
 use crate::raft::Consistency;
+use konsul_api::acl::description_for_way_back;
 use konsul_api::kv::KvEntry;
 use konsul_api::number::to_u64;
 use konsul_state::{Index, WriteRecord};
@@ -39,6 +40,8 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::Member(|context, request, body| Box::pin(report(context, request, body)))),
     route(Method::Get, "/v1/internal/migration/reports", "Read the reports of all hosts")
         .handler(Handler::Member(|context, request, _| Box::pin(reports(context, request)))),
+    route(Method::Get, "/v1/internal/migration/token", "Read the token for the services of this host in Consul")
+        .handler(Handler::Member(|context, request, _| Box::pin(token(context, request)))),
     route(Method::Put, "/v1/internal/migration/keys", "Replace all keys by those of Consul")
         .params(&[COUNT, BEYOND])
         .body(RequestBody::Bytes { about: "One entry of `/v1/kv` in each line." })
@@ -151,6 +154,10 @@ async fn reports(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         reports.insert(String::from_utf8_lossy(&key[REPORTS.len()..]).into_owned(), report);
     }
     Ok(request.serialized(&reports))
+}
+
+async fn token(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
+    Ok(request.serialized(&acl::token::with_description(context, &description_for_way_back(request.node_name)).await?))
 }
 
 /// Replaces the keys as a restore does. So it is atomic, and no index or lock index is lower than it was in Consul.

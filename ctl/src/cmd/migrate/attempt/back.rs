@@ -12,7 +12,7 @@ use crate::{
         discovery::import::mirror::{self, Mirror, To},
         migrate::{
             host::{Raft, Target},
-            record::{self, Record, Reports, Step},
+            record::{Record, Step},
         },
     },
     context::Context,
@@ -20,7 +20,7 @@ use crate::{
 };
 use anyhow::Context as _;
 use konsul_api::{
-    acl::{Mode, ModeAnswer},
+    acl::{Mode, ModeAnswer, description_for_way_back},
     kv::KvEntry,
 };
 use serde_json::{Value, json};
@@ -57,12 +57,12 @@ pub(super) async fn run(mut conductor: Conductor<'_>) -> anyhow::Result<()> {
     let konsul = &conductor.konsul.client;
     let consul =
         Context::new(conductor.host.consul(Target::ConsulAside, conductor.token.clone()), conductor.konsul.output);
-    let reports = conductor.confirmed(READY).await?;
+    conductor.confirmed(READY).await?;
     // Consul may still be electing, or have lost a client for a moment.
     consul.client.json_within::<Value>(&ApiRequest::get("/v1/catalog/services?consistent"), STEP).await?;
     keys::keep_sessions(konsul, &consul.client).await?;
     if conductor.state.accessor.is_some() {
-        Box::pin(create_tokens(&reports, &conductor, &consul.client)).await?;
+        Box::pin(create_tokens(&conductor, &consul.client)).await?;
     } else if konsul.get::<ModeAnswer>("/v1/acl/mode").await?.mode != Mode::Off {
         conductor.losses.insert("access control: it is off in Consul, so every client may do everything".to_owned());
     }
@@ -90,28 +90,27 @@ pub(super) async fn run(mut conductor: Conductor<'_>) -> anyhow::Result<()> {
 }
 
 /// Gives each host a token for its own services, which its agent of Consul keeps using for them. The copy takes it to Consul.
-async fn create_tokens(reports: &Reports, conductor: &Conductor<'_>, consul: &Client) -> anyhow::Result<()> {
+async fn create_tokens(conductor: &Conductor<'_>, consul: &Client) -> anyhow::Result<()> {
     let konsul = &conductor.konsul.client;
     let in_consul = mirror::service_names(&conductor.hosts, consul).await?;
     let in_konsul = mirror::service_names(&conductor.hosts, konsul).await?;
     let policies: Vec<Value> = konsul.get("/v1/acl/policies").await?;
     let tokens: Vec<Value> = konsul.get("/v1/acl/tokens").await?;
-    for (name, report) in reports {
-        let secret = report.secret.as_deref().with_context(|| format!("{name} has reported no secret"))?;
+    for name in &conductor.hosts {
+        // Not every name of a host is valid in that of a policy.
         let mut checksum = Checksum::default();
-        checksum.write_all(secret.as_bytes())?;
-        let accessor = record::uuid(&checksum.into_hex());
+        checksum.write_all(name.as_bytes())?;
+        let policy_name = format!("services-of-host-{}", &checksum.into_hex()[..16]);
         let services = [&in_consul, &in_konsul].into_iter().filter_map(|all| all.get(name)).flatten();
         let rule = |kind: &str, name: &str| format!("{kind} {} {{ policy = \"write\" }}\n", Value::from(name));
         let rules: String = services.map(|service| rule("service", service)).chain([rule("node", name)]).collect();
-        let about = format!("The services of {name} after `konsulctl migrate back`");
-        let policy = json!({ "Name": format!("services-{accessor}"), "Description": about, "Rules": rules });
+        let about = description_for_way_back(name);
+        let policy = json!({ "Name": policy_name, "Description": about, "Rules": rules });
         let known = policies.iter().find(|known| known["Name"] == policy["Name"]);
         let path = known.map_or_else(|| "/v1/acl/policy".to_owned(), |it| format!("/v1/acl/policy/{}", text(it, "ID")));
         konsul.json::<Value>(&ApiRequest::put(path).json(&policy)?).await?;
-        if !tokens.iter().any(|token| token["AccessorID"] == *accessor) {
-            let token = json!({ "AccessorID": accessor, "SecretID": secret, "Description": about,
-                "Policies": [{ "Name": policy["Name"] }] });
+        if !tokens.iter().any(|token| token["Description"] == *about) {
+            let token = json!({ "Description": about, "Policies": [{ "Name": policy_name }] });
             konsul.json::<Value>(&ApiRequest::put("/v1/acl/token").json(&token)?).await?;
         }
     }

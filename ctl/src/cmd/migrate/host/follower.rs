@@ -16,11 +16,10 @@ use crate::{
     cmd::migrate::record::{self, Progress, Record, Report, State, Step},
     context::Context,
 };
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use hyper::header::HeaderValue;
-use konsul_api::text::hex;
-use ring::rand::{SecureRandom as _, SystemRandom};
-use std::{convert::Infallible, fs, time::Duration};
+use konsul_api::acl::Token;
+use std::{convert::Infallible, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// Pauses between two looks at the host: while it works, while it copies registrations, and when only the state can change.
@@ -161,7 +160,6 @@ impl Follower<'_> {
             }
             Posture::Konsul => self.take_over(state).await?,
             Posture::Returning => {
-                self.report.secret = Some(secret()?);
                 host.set_watches(false).await?;
                 if !host.is_consul_aside() {
                     host.start_consul_aside().await?;
@@ -170,7 +168,7 @@ impl Follower<'_> {
             Posture::Holding => {
                 self.relay.freeze();
                 self.relay.open(&host.ports)?;
-                self.copy_to_consul().await?;
+                self.copy_to_consul(state).await?;
             }
         }
         Ok(())
@@ -232,7 +230,6 @@ impl Follower<'_> {
         if self.host.is_consul_aside() {
             self.host.end_consul(state.attempt).await?;
         }
-        self.report.secret = None;
         self.host.disable_consul().await?;
         self.host.set_watches(true).await
     }
@@ -253,7 +250,7 @@ impl Follower<'_> {
             system::remove(&system::own(HANDED_OVER))?;
             Installation::unblock_consul()?;
             self.relay.pass(Target::Owner);
-            (self.copier, self.report.term, self.report.secret) = (Copier::default(), None, None);
+            (self.copier, self.report.term) = (Copier::default(), None);
         }
         host.complete_start_of_consul().await?;
         Ok(true)
@@ -296,23 +293,16 @@ impl Follower<'_> {
         Ok(())
     }
 
-    async fn copy_to_consul(&mut self) -> anyhow::Result<()> {
-        let consul = self.host.consul(Target::ConsulAside, HeaderValue::from_str(&secret()?)?);
+    async fn copy_to_consul(&mut self, state: &State) -> anyhow::Result<()> {
+        let secret = match state.accessor {
+            Some(_) => self.konsul.get::<Token>("/v1/internal/migration/token").await?.secret_id,
+            None => String::new(),
+        };
+        let consul = self.host.consul(Target::ConsulAside, HeaderValue::from_str(&secret)?);
         self.report.losses =
             record::shortened(Copier::default().copy_to_consul(self.host, self.konsul, &consul).await?);
         Ok(())
     }
-}
-
-/// Returns the secret of this host's own token in Consul, which is a random UUID.
-fn secret() -> anyhow::Result<String> {
-    let path = system::own("consul.token");
-    if !path.exists() {
-        let mut random = [0; 16];
-        SystemRandom::new().fill(&mut random).map_err(|_| anyhow!("the operating system gives no random numbers"))?;
-        system::save(&path, record::uuid(&hex(&random)), Readers::Root)?;
-    }
-    Ok(fs::read_to_string(path)?)
 }
 
 #[cfg(test)]

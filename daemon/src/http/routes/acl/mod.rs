@@ -8,7 +8,7 @@ mod mode;
 mod named;
 mod policy;
 mod role;
-mod token;
+pub(super) mod token;
 mod validate;
 
 use crate::acl::Guard;

@@ -145,6 +145,14 @@ fn revealed(context: &Context, token: Token, accessor: [u8; 16], sealed: &[u8]) 
     }
 }
 
+/// Returns the token with this description, and its secret. The caller checks the permission.
+pub(crate) async fn with_description(context: &Context, description: &str) -> Result<Token, ApiError> {
+    let view = current(context).await?;
+    let rows = view.acl_tokens()?;
+    let row = &rows.iter().find(|row| row.value.description == description).ok_or(ApiError::UnknownToken)?.value;
+    Ok(revealed(context, shown(&view, row)?, row.accessor, row.sealed))
+}
+
 /// Returns a sealed copy of the secret for clients that may manage tokens, or nothing on a node that could not open it.
 async fn sealed(context: &Context, secret: &str, accessor: [u8; 16]) -> Result<Vec<u8>, ApiError> {
     let Some(authority) = &context.cluster.certificates.authority else { return Ok(Vec::new()) };
