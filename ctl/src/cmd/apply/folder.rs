@@ -112,7 +112,7 @@ impl Folder {
         };
         let mut parts: Vec<String> = self.scope.prefixes().iter().take(NAMED_MAX).map(shown).collect();
         let others = self.scope.prefixes().len() - parts.len();
-        parts.extend((others > 0).then(|| counted(to_u64(others), "more folder")));
+        parts.extend((others > 0).then(|| format!("and {others} more")));
         parts.extend((single > 0).then(|| counted(to_u64(single), "single key")));
         parts.extend((!self.rights.is_empty()).then(|| "policies and roles".to_owned()));
         parts.join(", ")
