@@ -28,8 +28,8 @@ pub(super) fn files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
         }
     }
     if let Err(error) = config.http.default_token() {
-        let list = if error.kind() == ErrorKind::PermissionDenied { &mut warnings } else { &mut mistakes };
-        list.push(Problem::in_section("http", format!("read default_token_file: {error}")));
+        let list = if error.source.kind() == ErrorKind::PermissionDenied { &mut warnings } else { &mut mistakes };
+        list.push(Problem::in_section("http", chain(&error)));
     }
     if mistakes.is_empty() { Ok(warnings) } else { Err(mistakes) }
 }

@@ -56,12 +56,22 @@ pub struct HttpConfig {
     pub limits: HttpLimits,
 }
 
+/// The file that `http.default_token_file` names cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[error("read the default token in {}", path.display())]
+pub struct DefaultTokenError {
+    path: PathBuf,
+    pub source: io::Error,
+}
+
 impl HttpConfig {
     /// Reads the token for requests that have none.
-    pub fn default_token(&self) -> io::Result<Option<HeaderValue>> {
+    pub fn default_token(&self) -> Result<Option<HeaderValue>, DefaultTokenError> {
         let Some(path) = &self.default_token_file else { return Ok(None) };
-        let token = HeaderValue::from_str(text_file::read(path)?.trim()).ok().filter(|token| !token.is_empty());
-        let mut token = token.ok_or_else(|| io::Error::other("it does not consist of one token"))?;
+        let failed = |source| DefaultTokenError { path: path.clone(), source };
+        let text = text_file::read(path).map_err(failed)?;
+        let token = HeaderValue::from_str(text.trim()).ok().filter(|token| !token.is_empty());
+        let mut token = token.ok_or_else(|| failed(io::Error::other("the file does not consist of one token")))?;
         token.set_sensitive(true);
         Ok(Some(token))
     }

@@ -29,7 +29,9 @@ mod servers;
 mod validity;
 mod waiter;
 
-pub use config::{AgentParts, Cluster, Host, HttpConfig, HttpsConfig, Listening, NonLeaderWrites, WaitingNode};
+pub use config::{
+    AgentParts, Cluster, DefaultTokenError, Host, HttpConfig, HttpsConfig, Listening, NonLeaderWrites, WaitingNode,
+};
 pub use limits::{HttpLimits, LiveLimits};
 pub use protocol::client::PortKind;
 pub use proxy::pending::PendingChanges;

@@ -180,8 +180,7 @@ impl Joined {
         let (agent, checks) = build::agent(&config, catalog.clone(), &metrics, &reload);
         let [https, issuers] = [ports.https, ports.issuers].map(|port| with_certificate(&config, port));
         let tls = tls_ports(&config, None, https, issuers, &tasks, &stop)?;
-        let host = build::host(&config, &limits, &metrics, clock, ports.list);
-        let host = host.map_err(|source| NodeError::DefaultToken { source })?;
+        let host = build::host(&config, &limits, &metrics, clock, ports.list)?;
         let datacenter = host.datacenter.clone();
         let (pending, leaves) = (PendingChanges::load(&config.storage.data_dir), Arc::<AtomicBool>::default());
         let (lobby, requests) = entry_requests::lobby();

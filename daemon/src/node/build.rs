@@ -10,7 +10,7 @@ use crate::cluster::identity::{IdentityError, IdentityFiles};
 use crate::cluster::liveness::AgentLiveness;
 use crate::cluster::{Former, FoundingPromise, NewNode};
 use crate::config::{Config, Form, TlsMode};
-use crate::http::{Host, Listening, LiveLimits};
+use crate::http::{DefaultTokenError, Host, Listening, LiveLimits};
 use crate::issuer::Issuer;
 use crate::leader::LeaderDeps;
 use crate::metrics::Metrics;
@@ -19,7 +19,6 @@ use crate::raft::RaftConfig;
 use crate::raft_types::NodeInfo;
 use crate::storage::Identity;
 use crate::tls::{Tls, TlsError};
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -177,7 +176,7 @@ pub(super) fn host(
     metrics: &Metrics,
     clock: Clock,
     listening: Vec<Listening>,
-) -> io::Result<Host> {
+) -> Result<Host, DefaultTokenError> {
     Ok(Host {
         default_token: config.http.default_token()?,
         metrics: metrics.clone(),

@@ -148,8 +148,8 @@ pub enum NodeError {
     Witness { source: io::Error },
     #[error("open the data directory {data_dir}{}", data_dir::advice(.data_dir, .source))]
     Marker { data_dir: PathBuf, source: io::Error },
-    #[error("read the file that http.default_token_file names")]
-    DefaultToken { source: io::Error },
+    #[error(transparent)]
+    DefaultToken(#[from] crate::http::DefaultTokenError),
     #[error("read the certificates for clients")]
     ClientTls { source: TlsError },
     #[error("read the certificates of this node")]

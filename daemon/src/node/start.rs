@@ -148,8 +148,7 @@ impl Node {
         let (stop, (begin, member)) = (CancellationToken::new(), oneshot::channel());
         let limits = LiveLimits::new(self.config.http.limits.clone());
         let was_member = self.storage.identity.is_some();
-        let host = build::host(&self.config, &limits, &self.metrics, self.clock, ports.list);
-        let host = host.map_err(|source| NodeError::DefaultToken { source })?;
+        let host = build::host(&self.config, &limits, &self.metrics, self.clock, ports.list)?;
         let hold = was_member.then_some(self.config.raft.hold);
         let waiting = WaitingNode { host, lobby: lobby.clone(), hold };
         let own = self.transport.tls();

@@ -1,6 +1,6 @@
 //! Access control, as an operator switches it on.
 
-use crate::support::{Cluster, Reply, ask, konsulctl};
+use crate::support::{Cluster, Reply, agents, ask, konsulctl};
 use serde_json::Value;
 use std::io::Write as _;
 
@@ -84,4 +84,26 @@ fn lists_of_tokens_and_roles_apply_their_filters() {
         let found: Vec<&Value> = found.as_array().unwrap().iter().map(|it| &it["Description"]).collect();
         assert_eq!(found, expected, "{list}");
     }
+}
+
+#[test]
+fn the_default_token_of_a_host_applies_only_to_its_own_clients_without_a_token() {
+    let cluster = agents::agents(1, 1);
+    let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);
+    let root = konsulctl::done(server, "acl enable");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("default.token");
+    std::fs::write(&file, format!("{root}\n")).unwrap();
+    let statuses = |token: &str| [server, agent].map(|host| ask(host, token, "PUT /v1/kv/a", "1").status);
+    for (host, expected) in [(server, [200, 403]), (agent, [200, 200])] {
+        host.replace_in_config("[http]\n", &format!("[http]\ndefault_token_file = {file:?}\n"));
+        host.terminate();
+        host.start();
+        agents::wait_ready(server);
+        agents::wait_ready(agent);
+        assert_eq!(statuses(""), expected);
+    }
+    assert_eq!([statuses("anonymous"), statuses("unknown")], [[403; 2]; 2]);
+    // No token replaces the admin socket.
+    assert_eq!([server, agent].map(|host| ask(host, &root, "GET /v1/internal/migration/state", "").status), [403; 2]);
 }
