@@ -83,7 +83,8 @@ def repeat(host: int, pause_s: float, step: Callable[[], None], measured: str = 
 
 def writer(host: int) -> None:
     """Writes new keys. The next host has to have each of them at once, or two systems serve clients."""
-    numbers, unread = itertools.count(), []
+    numbers = itertools.count()
+    unread: list[str] = []
 
     def write() -> None:
         key = f"app/{host}/{next(numbers)}"
@@ -148,7 +149,7 @@ def watcher(host: int, kind: str, path: str) -> None:
 
 def resolve() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
-        client.settimeout(1)
+        client.settimeout(0.25)
         try:
             client.connect(("127.0.0.1", 8600))
             client.send(struct.pack(">6H", 1, 0x100, 1, 0, 0, 0) + NAME + struct.pack(">2H", 1, 1))

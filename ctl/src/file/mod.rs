@@ -8,6 +8,7 @@ pub(crate) use scratch::Scratch;
 
 use anyhow::Context as _;
 use konsul_api::text;
+use rustix::fs::{Mode, OFlags};
 use std::{
     fs,
     io::{self, Read as _},
@@ -30,6 +31,20 @@ pub(crate) fn text_file(path: &Path) -> io::Result<String> {
     decoded(&fs::read(path)?)
 }
 
+/// Returns the bytes of a small regular file. Another user may have put a pipe or a device in its place.
+pub(crate) fn read_regular(path: &Path) -> io::Result<Vec<u8>> {
+    const BYTES_MAX: u64 = 16 << 20;
+    let file =
+        fs::File::from(rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?);
+    let about = file.metadata()?;
+    if !about.is_file() || about.len() > BYTES_MAX {
+        return Err(io::Error::other("it is not a regular file of at most 16 MiB"));
+    }
+    let mut bytes = Vec::new();
+    file.take(BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
 /// Returns the text of a file, or of stdin for `-`.
 pub(crate) fn read_text(path: &str) -> anyhow::Result<String> {
     decoded(&read(path)?).with_context(|| format!("read {}", shown(path)))
@@ -45,7 +60,7 @@ pub(crate) fn remove(path: &Path) -> anyhow::Result<()> {
     }
 }
 
-fn decoded(bytes: &[u8]) -> io::Result<String> {
+pub(crate) fn decoded(bytes: &[u8]) -> io::Result<String> {
     text::decode(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 

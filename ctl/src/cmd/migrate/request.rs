@@ -12,7 +12,9 @@ use crate::{
     cmd::{discovery::import::mirror, transfer::MANAGEMENT_POLICY},
     context::Context,
     exit::{Exit, Stopped, unmet},
+    json::{elements, text},
 };
+use hyper::header::HeaderValue;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, time::Duration};
@@ -24,7 +26,7 @@ const LOOK: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
 struct Options {
-    /// Go on without this client or agent, which is off or not prepared; may be repeated, or separated by commas
+    /// Go on without this client of Consul; may be repeated, or separated by commas
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     without: Vec<String>,
     /// Go on although something stays behind, or differs between the two systems
@@ -56,13 +58,15 @@ pub(crate) struct Switch {
     after_help = "Run it once, on any server. It starts Consul on other ports, copies keys, access control, services \
                   and queries to it, and gives it its ports. Konsul keeps running beside it, ready for another switch.\n\n\
                   Consul cannot receive sessions. Those that were created after the switch end, and their locks are free \
-                  after twice their TTL. The exit codes are those of `migrate switch`.\n\n\
+                  after twice their TTL. All hosts of Konsul have to take part; first remove those that are off or have no \
+                  Consul. On a host that the switch left out, stop Consul until this command has ended, and name the \
+                  host in --without. The exit codes are those of `migrate switch`.\n\n\
                   Examples:\n  sudo konsulctl migrate back"
 )]
 pub(crate) struct Back {
     #[command(flatten)]
     options: Options,
-    /// File with a management token of Consul, if the one of `migrate prepare` was deleted since the switch
+    /// File with a management token of Consul, from before the switch, if that of `migrate prepare` was deleted
     #[arg(long, value_name = "FILE")]
     token_file: Option<String>,
 }
@@ -101,18 +105,57 @@ pub(super) async fn back(args: &Back, context: &Context) -> anyhow::Result<Exit>
     let (host, konsul) = (on_server()?, &context.client);
     let mut record = read(konsul).await?;
     if record.state.step == Step::Switched {
-        let servers = record::prepared(konsul).await?.into_iter().filter(|(_, report)| report.is_server);
-        check_hosts(&record::joined(konsul).await?, &servers.map(|(name, _)| name).collect(), &args.options, konsul)
-            .await?;
-        if let (Err(_), Some(path)) = (record.state.token(konsul).await, &args.token_file) {
-            let token = json!({ "AccessorID": record.state.accessor, "SecretID": bearer::in_file(path)?.to_str()?,
-                "Policies": [{ "ID": MANAGEMENT_POLICY }] });
-            konsul.json::<Value>(&ApiRequest::put("/v1/acl/token?imported").json(&token)?).await?;
+        check_return(&args.options, konsul).await?;
+        if let Some(path) = args.token_file.as_ref().filter(|_| record.state.accessor.is_some()) {
+            adopt(bearer::in_file(path)?, &mut record.state, &host, context).await?;
         }
         record.state.token(konsul).await?;
         request(&mut record, Step::StartingConsul, &host.name, &args.options, konsul).await?;
     }
     watch(record.state, Step::Prepared, context).await
+}
+
+/// Makes a management token of Consul the one of the move. If Konsul has deleted the former one, it is taken for that one.
+async fn adopt(secret: HeaderValue, state: &mut State, host: &Installation, context: &Context) -> anyhow::Result<()> {
+    match host.konsul(Target::Owner, secret.clone()).get::<Value>("/v1/acl/token/self").await {
+        Ok(token) if elements(&token, "Policies").iter().any(|policy| policy["ID"] == MANAGEMENT_POLICY) => {
+            state.accessor = Some(text(&token, "AccessorID").to_owned());
+        }
+        Err(error) if error.status() == Some(403) && state.token(&context.client).await.is_err() => {
+            let token = json!({ "AccessorID": state.accessor, "SecretID": secret.to_str()?,
+                "Description": "Restored by `konsulctl migrate back`", "Policies": [{ "ID": MANAGEMENT_POLICY }] });
+            let token: Value = context.client.json(&ApiRequest::put("/v1/acl/token?imported").json(&token)?).await?;
+            let accessor = text(&token, "AccessorID");
+            context.output.note(&format!("The management token {accessor} is valid again; delete it afterwards."));
+        }
+        Ok(_) | Err(_) => return Err(unmet("--token-file has no management token that both systems know")),
+    }
+    Ok(())
+}
+
+/// Checks that no client would keep using Konsul, and that none would use Consul before it has all data.
+async fn check_return(options: &Options, konsul: &Client) -> anyhow::Result<()> {
+    let refuse = |why: String| Err(unmet(format!("{why}; nothing was changed")));
+    let (joined, prepared) = (record::joined(konsul).await?, record::prepared(konsul).await?);
+    let remove = "remove it first with `sudo konsulctl cluster remove`";
+    if let Some(name) = joined.iter().find(|name| !prepared.contains_key(*name)) {
+        return refuse(format!("{name} has no Consul, so its clients would keep using Konsul; {remove}"));
+    }
+    let left_out = &mirror::members(konsul).await? - &joined;
+    match options.without.iter().find(|name| !left_out.contains(*name)) {
+        Some(name) if joined.contains(name) => {
+            return refuse(format!("{name} has to take part; if it is gone, {remove}"));
+        }
+        Some(name) => return refuse(format!("the switch has left out no host {name}")),
+        None => {}
+    }
+    match left_out.iter().find(|name| !options.without.contains(name)) {
+        Some(name) => refuse(format!(
+            "the switch has left out {name}, whose clients would reach Consul before it has all data. Stop Consul there \
+             until this command has ended, and add --without {name}"
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Reads the state. Konsul may be restarting on this host.
@@ -127,7 +170,7 @@ async fn wait_for_leader(host: &Installation, consul: &Client) -> anyhow::Result
     led.map(drop).map_err(|error| unmet(format!("Consul does not work on {}: {error}; nothing was changed", host.name)))
 }
 
-/// Checks that each host of the serving system takes part, unless the operator has named it.
+/// Checks that each host of Consul takes part, unless the operator has named it.
 async fn check_hosts(
     hosts: &BTreeSet<String>,
     servers: &BTreeSet<String>,
@@ -138,9 +181,7 @@ async fn check_hosts(
     let refuse = |why: String| Err(unmet(format!("{why}; nothing was changed")));
     for name in &options.without {
         if servers.contains(name) {
-            return refuse(format!(
-                "{name} is a server, and has to take part; start it, or remove it from its cluster"
-            ));
+            return refuse(format!("{name} is a server, and has to take part; start it, or remove it from Consul"));
         } else if !hosts.contains(name) && !prepared.contains_key(name) {
             return refuse(format!("there is no host {name}"));
         }
@@ -152,8 +193,8 @@ async fn check_hosts(
         return Ok(());
     }
     refuse(format!(
-        "these hosts are not prepared: {}. Their clients would be left with the other system. Before the switch, run `sudo \
-         konsulctl migrate prepare -` there; or accept that with --without",
+        "these hosts are not prepared: {}. Their clients would be left without Consul. Run `sudo konsulctl migrate prepare \
+         -` there, or accept that with --without",
         missing.join(", ")
     ))
 }

@@ -14,11 +14,12 @@ use crate::{
             host::{Raft, Target},
             record::{Record, Step},
         },
+        transfer::may_hide_entries,
     },
     context::Context,
     json::text,
 };
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use konsul_api::{
     acl::{Mode, ModeAnswer, description_for_way_back},
     kv::KvEntry,
@@ -43,12 +44,13 @@ impl Copy {
         let konsul = &conductor.konsul.client;
         keys::keep_sessions(konsul, &consul.client).await?;
         if conductor.state.accessor.is_some() {
-            let with_token = conductor.host.konsul_aside(conductor.token.clone());
+            let with_token = conductor.host.konsul(Target::KonsulAside, conductor.token.clone());
             conductor.losses.extend(Box::pin(self.access.copy_to_consul(&with_token, consul)).await?);
         }
         conductor.losses.extend(Box::pin(self.catalog.copy(konsul, &consul.client)).await?);
         let (held, losses) = Box::pin(keys::copy_to_consul(konsul, &consul.client)).await?;
         conductor.losses.extend(losses);
+        conductor.losses.extend(keys::unguarded(&held, konsul, &consul.client).await?);
         Ok(held)
     }
 }
@@ -60,6 +62,8 @@ pub(super) async fn run(mut conductor: Conductor<'_>) -> anyhow::Result<()> {
     conductor.confirmed(READY).await?;
     // Consul may still be electing, or have lost a client for a moment.
     consul.client.json_within::<Value>(&ApiRequest::get("/v1/catalog/services?consistent"), STEP).await?;
+    ensure!(!may_hide_entries(&consul.client).await?, "the token is no management token of Consul; use --token-file");
+    conductor.refuse_strangers(&consul.client, true).await?;
     keys::keep_sessions(konsul, &consul.client).await?;
     if conductor.state.accessor.is_some() {
         Box::pin(create_tokens(&conductor, &consul.client)).await?;
@@ -83,6 +87,7 @@ pub(super) async fn run(mut conductor: Conductor<'_>) -> anyhow::Result<()> {
     let last_copy = async {
         let held = copy.pass(&consul, &mut conductor).await?;
         conductor.refuse_losses().await?;
+        conductor.refuse_strangers(&consul.client, true).await?;
         keys::hold_in_consul(&held, konsul, &consul.client).await
     };
     timeout(limit, Box::pin(last_copy)).await.with_context(|| format!("the last copy took more than {limit:?}"))??;

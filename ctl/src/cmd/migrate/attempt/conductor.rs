@@ -7,15 +7,19 @@ use crate::{
         record::{self, Progress, Record, Reports, State, Step},
     },
     context::Context,
+    json::text,
 };
 use anyhow::{bail, ensure};
 use hyper::header::HeaderValue;
 use konsul_api::time::millis;
+use serde_json::Value;
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// The time that a host may take for a step during which clients wait.
 pub(super) const STEP: Duration = Duration::from_secs(15);
+/// The status of a member of Consul that runs.
+const ALIVE: u64 = 1;
 const LOOK: Duration = Duration::from_millis(25);
 /// A change of the state is repeated for this long, for example during an election.
 const UPDATE: Duration = Duration::from_secs(15);
@@ -91,13 +95,25 @@ impl<'c> Conductor<'c> {
             }
             ensure!(
                 Instant::now() < end,
-                "{} did not complete this step within {patience:?}: {}. See `systemctl status konsul-migrate` there; \
-                 --without omits a client that is off",
+                "{} did not complete this step within {patience:?}: {}. See `systemctl status konsul-migrate` there",
                 missing.join(", "),
                 self.state.step.in_words()
             );
             sleep(LOOK).await;
         }
+    }
+
+    /// Fails if an agent of Consul runs on a host that does not take part. If Consul `accepts_writes`, the operator cannot allow that.
+    pub(super) async fn refuse_strangers(&self, consul: &Client, accepts_writes: bool) -> anyhow::Result<()> {
+        let members: Vec<Value> = consul.get("/v1/agent/members").await?;
+        for name in members.iter().filter(|member| member["Status"] == ALIVE).map(|member| text(member, "Name")) {
+            let is_known = self.hosts.contains(name) || (!accepts_writes && self.state.without.contains(name));
+            ensure!(
+                is_known,
+                "Consul runs on {name}, which is not prepared; prepare it before a switch, or stop Consul there"
+            );
+        }
+        Ok(())
     }
 
     pub(super) fn note_losses_of(&mut self, reports: &Reports) {

@@ -2,12 +2,13 @@
 
 use crate::{
     checksum::Checksum,
-    client::{ApiRequest, Client},
+    client::{ApiRequest, Client, ClientError},
     cmd::{migrate::consul::objects::refused_key, transfer::Item},
+    duration,
     output::shortened,
     path::Path,
 };
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use hyper::StatusCode;
@@ -147,9 +148,10 @@ pub(super) async fn copy_to_konsul(consul: &Client, konsul: &Client, beyond: u64
             "Behavior": session.behavior, "TTL": session.ttl, "NodeChecks": checks, "ServiceChecks": session.service_checks });
         let request = ApiRequest::put(format!("/v1/internal/migration/session/{}", session.id)).json(&body)?;
         // Not a loss that could be accepted: without its session, a lock would get a second holder.
-        let text = |error: &crate::client::ClientError| error.to_string().replace(&session.id, "…");
+        // The id would let a reader of the message end the session.
+        let text = |error: &ClientError| error.to_string().replace(&session.id, "…");
         let created = konsul.json::<SessionCreated>(&request).await;
-        created.map(drop).map_err(|error| anyhow::anyhow!("copy the session {:?} on {}: {}", session.name, session.node, text(&error)))
+        created.map(drop).map_err(|error| anyhow!("copy the session {:?} on {}: {}", session.name, session.node, text(&error)))
     })
     .await?;
     // While Consul runs, a session may have ended since the keys were read.
@@ -219,6 +221,30 @@ async fn write(batch: &[TxnOp], consul: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn has_ttl(session: &Session) -> bool {
+    duration::parse_go(&session.ttl).is_some_and(|ttl| !ttl.is_zero())
+}
+
+/// Names the locks whose holders may not notice their end in Consul, because they never renew their sessions.
+pub(super) async fn unguarded(held: &[KvEntry], konsul: &Client, consul: &Client) -> anyhow::Result<Vec<String>> {
+    let (own, known) = (sessions(konsul).await?, sessions(consul).await?);
+    let is_unguarded = |id: &String| !known.contains_key(id) && own.get(id).is_some_and(|session| !has_ttl(session));
+    let why = "its session ends, and has no TTL; stop its holder first, which may not notice that";
+    let held = held.iter().filter(|entry| entry.session.as_ref().is_some_and(is_unguarded));
+    Ok(held.map(|entry| format!("the lock on {}: {why}", shortened(&entry.key))).collect())
+}
+
+/// Names the sessions that a restart of their agent may end, because its checks begin as critical.
+pub(super) async fn bound_to_checks(consul: &Client) -> anyhow::Result<Vec<String>> {
+    let is_bound = |session: &Session| {
+        let of_services = session.service_checks.iter().flatten().map(|check| &check.id);
+        session.node_checks.iter().chain(&session.checks).chain(of_services).any(|id| id != "serfHealth")
+    };
+    let why = "it depends on a check, and may end while a single server of Consul is replaced";
+    let bound = sessions(consul).await?.into_values().filter(is_bound);
+    Ok(bound.map(|session| format!("session {:?} on {}: {why}", session.name, session.node)).collect())
+}
+
 /// Locks these keys in Consul. It cannot create a session with a given id, so a placeholder holds the locks of a session that it lacks.
 /// The placeholder expires when the former holder must have noticed its loss.
 pub(super) async fn hold_in_consul(held: &[KvEntry], konsul: &Client, consul: &Client) -> anyhow::Result<()> {
@@ -228,9 +254,8 @@ pub(super) async fn hold_in_consul(held: &[KvEntry], konsul: &Client, consul: &C
         let id = if keys.is_empty() || known.contains_key(&session.id) {
             session.id
         } else {
-            let has_ttl = crate::duration::parse_go(&session.ttl).is_some_and(|ttl| !ttl.is_zero());
             let body = json!({ "Name": format!("{} (ended by `konsulctl migrate back`)", session.name), "LockDelay": "1ms",
-                "Behavior": session.behavior, "TTL": if has_ttl { &session.ttl } else { TTL_MIN }, "Checks": [] });
+                "Behavior": session.behavior, "TTL": if has_ttl(&session) { &session.ttl } else { TTL_MIN }, "Checks": [] });
             consul.json::<SessionCreated>(&ApiRequest::put("/v1/session/create").json(&body)?).await?.id
         };
         each(keys, async |entry| lock(entry, &id, consul).await).await

@@ -9,10 +9,10 @@ pub(super) use keys::reserve_indexes;
 pub(super) use switch::servers;
 
 use super::{
-    host::Installation,
-    record::{Record, State, Step},
+    host::{Installation, Target},
+    record::{self, Record, State, Step},
 };
-use crate::{client::Client, context::Context};
+use crate::{client::Client, cmd::acl::import::Mirror, context::Context};
 use anyhow::anyhow;
 use conductor::{Conductor, update};
 use std::{convert::Infallible, time::Duration};
@@ -28,6 +28,7 @@ const RETRY: Duration = Duration::from_millis(250);
 pub(super) async fn watch(host: &Installation, context: &Context) -> Infallible {
     let konsul = &context.client;
     let (mut seen, mut since, mut wait) = (0, Instant::now(), HEARTBEAT);
+    let mut access = Mirror::default();
     loop {
         let Some(mut record) = Record::after(seen, wait, konsul).await.ok().filter(|it| it.index > 0) else {
             sleep(RETRY).await;
@@ -35,7 +36,7 @@ pub(super) async fn watch(host: &Installation, context: &Context) -> Infallible 
             continue;
         };
         if record.index != seen {
-            (seen, since) = (record.index, Instant::now());
+            (seen, since, access) = (record.index, Instant::now(), Mirror::default());
         }
         let state = &mut record.state;
         wait = if state.step.is_of_attempt() { HEARTBEAT } else { IDLE };
@@ -48,8 +49,28 @@ pub(super) async fn watch(host: &Installation, context: &Context) -> Infallible 
         } else if state.step.is_of_attempt() && since.elapsed() > SILENCE {
             fail(state, format!("{}, which conducted it, has not responded for {SILENCE:?}", state.coordinator));
             record.write(konsul).await.ok();
+        } else if state.step == Step::Prepared && state.coordinator == host.name && state.accessor.is_some() {
+            tokio::select! {
+                // Consul may be restarting. The next round repeats this.
+                _failed = Box::pin(follow_access(&mut access, state, host, context)) => {}
+                // The copy must not outlast this step.
+                _changed = Record::after(seen, IDLE, konsul) => wait = RETRY,
+            }
         }
     }
+}
+
+/// Konsul keeps the keys of an attempt. So a token that is deleted in Consul afterwards must not go on reading them at the side port.
+async fn follow_access(
+    mirror: &mut Mirror,
+    state: &State,
+    host: &Installation,
+    context: &Context,
+) -> anyhow::Result<()> {
+    let consul = host.consul(Target::Owner, state.token(&context.client).await?);
+    let reports = record::prepared(&context.client).await?;
+    let dns_tokens = reports.into_iter().map(|(name, report)| (name, report.dns_token)).collect();
+    mirror.copy_to_konsul(&consul, context, &dns_tokens).await.map(drop)
 }
 
 fn fail(state: &mut State, why: String) {

@@ -87,6 +87,7 @@ pub(super) async fn run(mut conductor: Conductor<'_>) -> anyhow::Result<()> {
     // A single server keeps its majority, so it may expire a session. No client can see that.
     let is_unchanged = conductor.state.has_one_server || Raft::of(&frozen).await?.applied_index == before.applied_index;
     ensure!(is_unchanged, "Consul has changed during the last copy; does one of its servers still run?");
+    conductor.refuse_strangers(&frozen, conductor.state.has_one_server).await?;
     let reports = conductor.take(Step::EndingLeader, STEP).await?;
     conductor.note_losses_of(&reports);
     conductor.refuse_losses().await?;
@@ -105,6 +106,9 @@ async fn check(conductor: &mut Conductor<'_>, reports: &Reports, consul: &Client
     conductor.losses.extend(objects::unsupported(consul).await?.into_iter().filter_map(Item::loss));
     let others = Datacenters::read(consul).await?.others.into_iter();
     conductor.losses.extend(others.map(|name| format!("datacenter {name}: requests to and from it fail")));
+    if conductor.state.has_one_server {
+        conductor.losses.extend(keys::bound_to_checks(consul).await?);
+    }
     let voters = servers(consul).await?.iter().filter(|server| server.voter).count();
     let end = Instant::now() + READY;
     while usize::try_from(konsul.get::<ClusterStatus>("/v1/cluster/status").await?.failure_tolerance)?

@@ -137,7 +137,10 @@ fn read(path: &Path, shown: &Path, reads_all: bool) -> Vec<Document> {
     };
     let document = |path: &Path, shown: &Path| Document {
         origin: shown.display().to_string(),
-        settings: file::text_file(path).map_err(unreadable).and_then(|text| hcl::parse(&text)),
+        settings: file::read_regular(path)
+            .and_then(|bytes| file::decoded(&bytes))
+            .map_err(unreadable)
+            .and_then(|text| hcl::parse(&text)),
     };
     if !path.is_dir() {
         return vec![document(path, shown)];

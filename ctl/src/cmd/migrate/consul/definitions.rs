@@ -3,6 +3,7 @@
 use super::configuration::{Document, values};
 use crate::{
     cmd::transfer::{Forecast, Item},
+    duration,
     hcl::{Members, Value, member, scalar},
 };
 use serde_json::{Value as Json, json};
@@ -105,14 +106,38 @@ pub(super) fn watch(members: &Members) -> Vec<Forecast> {
     let kind = scalar(members, "type").unwrap_or_default();
     let subject = ["key", "prefix", "service", "name"].into_iter().find_map(|member| scalar(members, member));
     let what = format!("watch of {kind} {}", subject.unwrap_or_default()).trim_end().to_owned();
-    vec![match watch_arguments(members) {
+    vec![match Watch::of(members) {
         Ok(_) => Item::comes_along(what, "as a unit of konsul-watch@"),
         Err(why) => Item::stays_behind(what, format!("{why}; its handler no longer runs")),
     }]
 }
 
-/// Returns the arguments of `konsulctl watch` that replace a watch, or the reason why none do.
-pub(crate) fn watch_arguments(watch: &Members) -> Result<Vec<String>, String> {
+/// The replacement of a watch.
+pub(crate) struct Watch {
+    /// The arguments of `konsulctl watch`.
+    pub(crate) arguments: Vec<String>,
+    /// The options of curl, which may have secrets. The path of a file with them is the last argument.
+    pub(crate) request: Option<String>,
+}
+
+impl Watch {
+    /// Converts a watch, or returns the reason why it stays behind.
+    pub(crate) fn of(watch: &Members) -> Result<Self, String> {
+        let request = (scalar(watch, "handler_type") == Some("http")).then(|| request(watch)).transpose()?;
+        let handler = match (member(watch, "args").map(Value::texts), scalar(watch, "handler")) {
+            _ if request.is_some() => {
+                vec![CURL, "--fail", "--silent", "--show-error", "--data-binary", "@-", "--config"]
+            }
+            (Some(words), _) if !words.is_empty() => words,
+            (_, Some(line)) => vec!["/bin/sh", "-c", line],
+            (_, None) => return Err("it has no handler".to_owned()),
+        };
+        Ok(Self { arguments: subject(watch)?.into_iter().chain(handler).map(str::to_owned).collect(), request })
+    }
+}
+
+/// Returns the arguments of `konsulctl watch` before the command.
+fn subject(watch: &Members) -> Result<Vec<&str>, String> {
     let text = |name: &str| scalar(watch, name).unwrap_or_default();
     let tags = member(watch, "tag").map(Value::texts).unwrap_or_default();
     let (mut arguments, known) = match text("type") {
@@ -132,34 +157,25 @@ pub(crate) fn watch_arguments(watch: &Members) -> Result<Vec<String>, String> {
     arguments.extend((text("passingonly") == "true").then_some("--passing"));
     // Consul omits what the token may not read.
     arguments.extend(["--partial", "--"]);
-    Ok(arguments.into_iter().map(str::to_owned).chain(handler(watch)?).collect())
+    Ok(arguments)
 }
 
-fn handler(watch: &Members) -> Result<Vec<String>, String> {
-    let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
-    if scalar(watch, "handler_type") != Some("http") {
-        return match (member(watch, "args").map(Value::texts), scalar(watch, "handler")) {
-            (Some(words), _) if !words.is_empty() => Ok(owned(&words)),
-            (_, Some(line)) => Ok(owned(&["/bin/sh", "-c", line])),
-            (_, None) => Err("it has no handler".to_owned()),
-        };
-    }
+fn request(watch: &Members) -> Result<String, String> {
     if !Path::new(CURL).exists() {
         return Err(format!("its requests need {CURL}, which is not installed"));
     }
     let config = member(watch, "http_handler_config").map(Value::json).unwrap_or_default();
-    let timeout = config["timeout"].as_str().and_then(crate::duration::parse_go).map_or(10, |it| it.as_secs().max(1));
-    let mut words = owned(&[CURL, "--fail", "--silent", "--show-error", "--data-binary", "@-", "--max-time"]);
-    words.push(timeout.to_string());
-    words.extend(owned(&["--request", config["method"].as_str().unwrap_or("POST")]));
-    words.extend(owned(&["--header", "Content-Type: application/json"]));
+    let timeout = config["timeout"].as_str().and_then(duration::parse_go).map_or(10, |it| it.as_secs().max(1));
+    let line = |name: &str, value: &str| format!("{name} = {}\n", Json::from(value));
+    let mut lines = line("url", config["path"].as_str().ok_or("it has no URL")?);
+    lines += &line("request", config["method"].as_str().unwrap_or("POST"));
+    lines += &line("max-time", &timeout.to_string());
+    lines += &line("header", "Content-Type: application/json");
     for (name, values) in config["header"].as_object().into_iter().flatten() {
         let values = values.as_array().into_iter().flatten().filter_map(Json::as_str);
-        words.extend(values.flat_map(|value| ["--header".to_owned(), format!("{name}: {value}")]));
+        lines.extend(values.map(|value| line("header", &format!("{name}: {value}"))));
     }
-    words.extend((config["tls_skip_verify"] == true).then(|| "--insecure".to_owned()));
-    words.extend(owned(&["--url", config["path"].as_str().ok_or("it has no URL")?]));
-    Ok(words)
+    Ok(lines + if config["tls_skip_verify"] == true { "insecure\n" } else { "" })
 }
 
 #[cfg(test)]
@@ -189,8 +205,8 @@ mod tests {
             (r#"type = "checks" service = "w" args = ["b"]"#, "`konsulctl watch` lacks its parameter service"),
             (r#"type = "event" args = ["b"]"#, "`konsulctl watch` lacks this type"),
         ] {
-            let found = watch_arguments(&hcl::parse(text).unwrap());
-            assert_eq!(found.map_or_else(|why| why, |words| words.join(" ")), expected);
+            let found = Watch::of(&hcl::parse(text).unwrap());
+            assert_eq!(found.map_or_else(|why| why, |watch| watch.arguments.join(" ")), expected);
         }
     }
 }

@@ -46,6 +46,14 @@ impl Process {
         Ok(target.to_string_lossy().trim_end_matches(" (deleted)").into())
     }
 
+    /// Returns the ids of its user and its group. The owner of its directory is root if the binary has capabilities.
+    pub(crate) fn owner(&self) -> anyhow::Result<(u32, u32)> {
+        let status = fs::read_to_string(self.dir.join("status")).context("read the user of Consul")?;
+        let id =
+            |name| status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok());
+        id("Uid:").zip(id("Gid:")).context("read the user of Consul")
+    }
+
     /// Returns the systemd service that contains the process, unless it runs in a container.
     pub(crate) fn unit(&self) -> Option<String> {
         let is_own = |name: &str| self.link(name).ok() == fs::read_link(Path::new("/proc/self").join(name)).ok();

@@ -191,6 +191,8 @@ fn setting(name: &str, value: &Value) -> Vec<Forecast> {
         return members(name, value);
     };
     vec![match *fate {
+        Blocks(_) if value.objects().is_empty() && is_off(value) => Item::not_needed(name, "it is empty"),
+        Blocks(_) if value.objects().is_empty() => Item::stays_behind(name, "it is not a block"),
         Blocks(judge) => return value.objects().into_iter().flat_map(judge).collect(),
         Key(key) | Same(key, _) => Item::comes_along(name, format!("as {key}")),
         Step(how) => Item::comes_along(name, how),
@@ -263,7 +265,7 @@ mod tests {
                 "ports { http = 1 grpc = 2 grpc_tls = -1 new = 3 }",
                 "+ports.http, -ports.grpc, .ports.grpc_tls, -ports.new",
             ),
-            ("ports {} ports = 1", ".ports, -ports"),
+            ("ports {} ports = 1 watches = [] service = 1", ".ports, -ports, .watches, -service"),
             ("connect { enabled = false } connect { enabled = true }", ".connect, -connect"),
             (
                 r#"{"acl": [{"default_policy": "deny", "tokens": {"default": "s"}}]}"#,

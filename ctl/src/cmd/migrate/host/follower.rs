@@ -5,7 +5,7 @@
 use super::{
     installation::{Installation, Raft},
     ports::Target,
-    registrations::{self, Copier},
+    registrations::Copier,
     relay::Relay,
     setup::Setup,
     system::{self, Readers},
@@ -146,7 +146,7 @@ impl Follower<'_> {
             "the cluster was restored to a state before the switch; Consul stays off, because its data may be outdated"
         );
         match posture {
-            Posture::Consul if host.is_consul_aside() && is_konsul_aside() => self.pass(Target::ConsulAside)?,
+            Posture::Consul if host.is_consul_aside() => self.pass(Target::ConsulAside)?,
             Posture::Consul => {}
             Posture::Frozen | Posture::FrozenAside => {
                 if state.step == Step::EndingServers {
@@ -160,6 +160,7 @@ impl Follower<'_> {
             }
             Posture::Konsul => self.take_over(state).await?,
             Posture::Returning => {
+                self.hand_over(state).await?;
                 host.set_watches(false).await?;
                 if !host.is_consul_aside() {
                     host.start_consul_aside().await?;
@@ -211,10 +212,11 @@ impl Follower<'_> {
         self.relay.freeze();
         self.host.end_consul(state.attempt).await?;
         self.relay.open(&self.host.ports)?;
-        self.copy_to_konsul(None).await
+        self.copy_to_konsul().await
     }
 
-    async fn take_over(&mut self, state: &State) -> anyhow::Result<()> {
+    /// Makes Konsul the system that has the registrations of this host.
+    async fn hand_over(&mut self, state: &State) -> anyhow::Result<()> {
         let handed_over = system::own(HANDED_OVER);
         if !handed_over.exists() {
             // Otherwise this host has missed the steps before, or has restarted since.
@@ -223,6 +225,11 @@ impl Follower<'_> {
             }
             system::save(&handed_over, "", Readers::Root)?;
         }
+        Ok(())
+    }
+
+    async fn take_over(&mut self, state: &State) -> anyhow::Result<()> {
+        self.hand_over(state).await?;
         if is_konsul_aside() {
             self.pass(Target::KonsulAside)?;
         }
@@ -238,8 +245,7 @@ impl Follower<'_> {
     async fn restore_consul(&mut self, state: &State) -> anyhow::Result<bool> {
         let host = self.host;
         if units::blocked_by()?.is_some() {
-            // Konsul still has the ports of a host that has missed the way back.
-            if !(is_konsul_aside() || self.move_konsul(true).await?) || !self.is_turn(state).await? {
+            if !self.is_turn(state).await? {
                 return Ok(false);
             }
             host.set_watches(false).await?;
@@ -282,14 +288,14 @@ impl Follower<'_> {
                 "the configuration of Consul has changed; run `sudo konsulctl migrate prepare` there again"
             );
         }
-        let of_files = registrations::copy_files(self.host, self.konsul).await?;
-        self.copy_to_konsul(of_files).await?;
+        self.copier.copy_files(self.host, self.konsul).await?;
+        self.copy_to_konsul().await?;
         Ok(true)
     }
 
-    async fn copy_to_konsul(&mut self, of_files: Option<String>) -> anyhow::Result<()> {
+    async fn copy_to_konsul(&mut self) -> anyhow::Result<()> {
         let left = self.copier.copy_to_konsul(self.host, self.konsul).await?;
-        self.report.losses = record::shortened(self.host.losses.iter().cloned().chain(of_files).chain(left));
+        self.report.losses = record::shortened(self.host.losses.iter().cloned().chain(left));
         Ok(())
     }
 

@@ -86,6 +86,13 @@ pub(crate) fn konsul() -> Client {
     Client::new(vec![Server::Unix(ADMIN_SOCKET.into())], TIMEOUT)
 }
 
+/// Returns the first port of Konsul for HTTP. It keeps its side port if Consul has none.
+pub(super) fn http_port(ports: &[Port]) -> Port {
+    let protocol = Protocol::Http;
+    let own = ports.iter().copied().find(|port| port.protocol == protocol);
+    own.unwrap_or_else(|| Port { protocol, address: protocol.konsul_aside() })
+}
+
 /// Returns a client that sends this token, and not that of the environment.
 pub(super) fn client(port: Port, target: Target, token: HeaderValue) -> Client {
     let address = port.at(target);
@@ -121,9 +128,9 @@ impl Installation {
         client(self.api, target, token)
     }
 
-    /// Returns a client for the side port of Konsul, where a token applies.
-    pub(crate) fn konsul_aside(&self, token: HeaderValue) -> Client {
-        client(Port { protocol: Protocol::Http, ..self.api }, Target::KonsulAside, token)
+    /// Returns a client for the HTTP port of Konsul, where a token applies.
+    pub(crate) fn konsul(&self, target: Target, token: HeaderValue) -> Client {
+        client(http_port(&self.ports), target, token)
     }
 
     /// Returns whether Consul responds on this host, and knows a leader.

@@ -13,6 +13,7 @@ use crate::{
         transfer::{self, Report},
     },
     duration::now_ms,
+    file,
     json::{elements, essence, only, text},
     path::Path as ApiPath,
 };
@@ -47,6 +48,8 @@ struct Registrations {
 pub(super) struct Copier {
     /// The last body of each request, by its subject.
     sent: BTreeMap<String, Value>,
+    /// The reason why Konsul refuses the definitions of Consul's files.
+    refusal_of_files: Option<String>,
 }
 
 impl Registrations {
@@ -125,7 +128,7 @@ fn rows(dir: &Path) -> anyhow::Result<Vec<Value>> {
         if path.is_dir() || path.to_string_lossy().ends_with("tmp") {
             continue;
         }
-        match fs::read(&path) {
+        match file::read_regular(&path) {
             // Like Consul, this ignores a file that a power cut has damaged.
             Ok(bytes) => rows.extend(serde_json::from_slice::<Value>(&bytes)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -154,18 +157,18 @@ fn is_ttl(row: &&Value) -> bool {
     !text(&row["ChkType"], "TTL").is_empty()
 }
 
-/// Gives Konsul the definitions that Consul's files have now. Returns what stays behind.
-pub(super) async fn copy_files(installation: &Installation, konsul: &Client) -> anyhow::Result<Option<String>> {
-    let content = format!("{:#}\n", in_files(installation)?);
-    if fs::read_to_string(FILE).is_ok_and(|before| before == content) {
-        return Ok(None);
-    }
-    system::save(Path::new(FILE), content, Readers::Konsul)?;
-    let refusal = transfer::refusal(&ApiRequest::put("/v1/agent/reload"), konsul).await?;
-    Ok(refusal.map(|why| format!("the definitions in {FILE}: {why}")))
-}
-
 impl Copier {
+    /// Gives Konsul the definitions that Consul's files have now.
+    pub(super) async fn copy_files(&mut self, installation: &Installation, konsul: &Client) -> anyhow::Result<()> {
+        let definitions = in_files(installation)?;
+        if self.sent.get(FILE) != Some(&definitions) {
+            system::save(Path::new(FILE), format!("{definitions:#}\n"), Readers::Konsul)?;
+            self.refusal_of_files = transfer::refusal(&ApiRequest::put("/v1/agent/reload"), konsul).await?;
+            self.sent.insert(FILE.to_owned(), definitions);
+        }
+        Ok(())
+    }
+
     /// Gives Konsul what clients have registered in Consul. Returns what stays behind.
     pub(super) async fn copy_to_konsul(
         &mut self,
@@ -179,7 +182,9 @@ impl Copier {
         let of_ttl: BTreeSet<&str> = of_ttl.collect();
         // Consul keeps the last report of a check that was removed from its files.
         wanted.reports.retain(|id, _| of_ttl.contains(id.as_str()) || wanted.checks.contains_key(id));
-        self.apply(&wanted, &Registrations::of(of_api("Services"), of_api("Checks")), konsul).await
+        let mut losses = self.apply(&wanted, &Registrations::of(of_api("Services"), of_api("Checks")), konsul).await?;
+        losses.extend(self.refusal_of_files.iter().map(|why| format!("the definitions in {FILE}: {why}")));
+        Ok(losses)
     }
 
     /// Gives Consul the services and checks of Konsul, except for those that its own files define. Returns what stays behind.

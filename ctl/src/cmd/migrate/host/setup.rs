@@ -1,7 +1,7 @@
 //! Derives everything that Konsul needs on this host from the running Consul. Changes nothing.
 
 use super::{
-    installation::{Installation, Service, client},
+    installation::{Installation, Service, client, http_port},
     konsul_toml::{Config, DEFAULT_TOKEN, Facts, of_tls},
     ports::{Port, Protocol, Target},
     system::{self, Readers},
@@ -13,14 +13,14 @@ use crate::{
         acl::import::default_token,
         migrate::consul::{
             configuration::{self, Document},
-            definitions,
+            definitions::Watch,
             process::{self, Process},
             settings,
         },
         transfer::{Datacenters, Item},
     },
     exit::unmet,
-    hcl, json, server,
+    file, hcl, json, server,
 };
 use anyhow::Context as _;
 use hyper::header::HeaderValue;
@@ -28,10 +28,8 @@ use nix::unistd::User;
 use serde_json::Value;
 use std::{
     collections::BTreeSet,
-    fs,
     io::Write as _,
     net::{IpAddr, SocketAddr, UdpSocket},
-    os::unix::{fs::MetadataExt as _, process::CommandExt as _},
     path::{Path, PathBuf},
     process::Command,
 };
@@ -55,6 +53,8 @@ pub(crate) struct Setup {
 struct Draft<'d> {
     documents: &'d [Document],
     working_dir: &'d Path,
+    /// The ids of Consul's user and group.
+    owner: (u32, u32),
     files: Vec<File>,
     losses: Vec<String>,
 }
@@ -73,7 +73,13 @@ impl Setup {
         let api = *ports.iter().find(|port| port.protocol != Protocol::Dns).context("Consul has no port for HTTP")?;
         let consul = client(api, Target::Owner, HeaderValue::from_static(""));
         let losses = documents.iter().flat_map(settings::forecast).filter_map(Item::loss).collect();
-        let mut draft = Draft { documents: &documents, working_dir: &service.working_dir, files: Vec::new(), losses };
+        let mut draft = Draft {
+            documents: &documents,
+            working_dir: &service.working_dir,
+            owner: process.owner()?,
+            files: Vec::new(),
+            losses,
+        };
         draft.check_ports(&mut ports);
         let default = default_token(&consul).await?;
         let name = text("node_name").map_or_else(server::host_name, str::to_owned);
@@ -87,9 +93,7 @@ impl Setup {
         if let Some(token) = &default {
             draft.add(DEFAULT_TOKEN, json::text(token, "SecretID"), Readers::Konsul);
         }
-        let http = ports.iter().find(|port| port.protocol == Protocol::Http);
-        let http = http.map_or_else(|| Protocol::Http.konsul_aside(), |port| port.at(Target::Owner));
-        let watches = draft.watches(http, &process)?;
+        let watches = draft.watches(http_port(&ports).at(Target::Owner));
         let of_dns = match text("acl.tokens.dns") {
             Some(secret) => Some(client(api, Target::Owner, secret.parse()?).get::<Value>("/v1/acl/token/self").await?),
             None => default,
@@ -200,28 +204,40 @@ impl Draft<'_> {
 
     /// Returns the path if Konsul may read it, and otherwise that of a copy.
     fn readable(&mut self, path: &Path, name: &str) -> anyhow::Result<PathBuf> {
-        let user = User::from_name("konsul").ok().flatten().context("the user konsul does not exist")?;
-        let test = Command::new("test").arg("-r").arg(path).uid(user.uid.as_raw()).gid(user.gid.as_raw()).status();
+        let may_read = |(uid, gid): (u32, u32)| {
+            let ids = [format!("--reuid={uid}"), format!("--regid={gid}")];
+            let test = Command::new("setpriv").args(ids).args(["--init-groups", "test", "-r"]).arg(path).output();
+            test.map(|test| test.status.success()).context("run setpriv")
+        };
+        let konsul = User::from_name("konsul").ok().flatten().context("the user konsul does not exist")?;
         // The sandbox of the service hides these directories.
         let is_hidden = ["/home", "/root", "/tmp", "/var/tmp"].iter().any(|dir| path.starts_with(dir));
-        if test.context("run test")?.success() && !is_hidden {
+        if !is_hidden && may_read((konsul.uid.as_raw(), konsul.gid.as_raw()))? {
             return Ok(path.to_owned());
         }
+        // The user of Consul may be able to change its configuration, and must not gain a file by that.
+        if !may_read(self.owner)? {
+            return Err(unmet(format!("let the user konsul read {}, which {name} names", path.display())));
+        }
         let copy = PathBuf::from(format!("/etc/konsul/tls/consul-{}.pem", name.trim_end_matches("_file")));
-        self.add(&copy, crate::file::read(path)?, Readers::Konsul);
+        self.add(&copy, file::read_regular(path).with_context(|| format!("read {}", path.display()))?, Readers::Konsul);
         let [path, shown] = [path, &copy].map(Path::display);
         self.losses.push(format!("renewals of {path}: the user konsul cannot read it, and uses the copy {shown}"));
         Ok(copy)
     }
 
     /// Adds the settings of a unit for each watch, whose handler runs as the user of Consul. Returns the names of the units.
-    fn watches(&mut self, http: SocketAddr, process: &Process) -> anyhow::Result<Vec<String>> {
-        let owner = fs::metadata(&process.dir).context("read the user of Consul")?;
-        let (uid, gid) = (owner.uid(), owner.gid());
+    fn watches(&mut self, http: SocketAddr) -> Vec<String> {
+        let (uid, gid) = self.owner;
         let mut units = Vec::new();
         for watch in configuration::values(self.documents, "watches").into_iter().flat_map(|(it, _)| it.objects()) {
-            let Ok(arguments) = definitions::watch_arguments(watch) else { continue };
+            let Ok(Watch { mut arguments, request }) = Watch::of(watch) else { continue };
             let name = format!("consul-{}", units.len() + 1);
+            if let Some(request) = request {
+                let path = format!("/etc/konsul/watch-{name}.curl");
+                self.add(&path, request, Readers::User(uid));
+                arguments.push(path);
+            }
             let token = hcl::scalar(watch, "token").unwrap_or_default();
             let environment = format!("KONSUL_HTTP_ADDR=http://{http}\nKONSUL_HTTP_TOKEN={token}\n");
             self.add(format!("/etc/konsul/watch-{name}.conf"), environment, Readers::Root);
@@ -233,6 +249,6 @@ impl Draft<'_> {
             self.add(format!("/etc/systemd/system/{unit}.d/50-konsul-migrate.conf"), settings, Readers::All);
             units.push(unit);
         }
-        Ok(units)
+        units
     }
 }

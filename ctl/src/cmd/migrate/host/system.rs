@@ -14,6 +14,7 @@ use std::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Readers {
     Root,
+    User(u32),
     Konsul,
     All,
 }
@@ -33,13 +34,14 @@ pub(crate) fn save(path: &Path, content: impl AsRef<[u8]>, readers: Readers) -> 
     }
     let mut whole = WholeFile::create(path.to_owned())?;
     whole.write(content.as_ref())?;
-    let (mode, group) = match readers {
-        Readers::Root => (0o600, None),
-        Readers::Konsul => (0o640, Some(konsul_group()?.gid.as_raw())),
-        Readers::All => (0o644, None),
+    let (mode, user, group) = match readers {
+        Readers::Root => (0o600, None, None),
+        Readers::User(id) => (0o600, Some(id), None),
+        Readers::Konsul => (0o640, None, Some(konsul_group()?.gid.as_raw())),
+        Readers::All => (0o644, None, None),
     };
     let handle = whole.handle()?;
-    let opened = fchown(&handle, None, group).and_then(|()| handle.set_permissions(Permissions::from_mode(mode)));
+    let opened = fchown(&handle, user, group).and_then(|()| handle.set_permissions(Permissions::from_mode(mode)));
     opened.with_context(|| format!("set the permissions of {}", path.display()))?;
     whole.finish()
 }
@@ -57,7 +59,7 @@ fn sync(dir: &Path) -> anyhow::Result<()> {
     fs::File::open(dir).and_then(|dir| dir.sync_all()).with_context(|| format!("sync {}", dir.display()))
 }
 
-pub(super) fn konsul_group() -> anyhow::Result<Group> {
+fn konsul_group() -> anyhow::Result<Group> {
     Group::from_name("konsul").ok().flatten().context("the group konsul does not exist; install the package")
 }
 
