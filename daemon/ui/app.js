@@ -84,6 +84,8 @@ function open() {
     h('a', { href: to ? address(to) : '#/', 'aria-current': to === family && 'page' }, text);
   update(find('nav'), MENU.map(item));
 
+  // The old view fades if the new one takes long, as during an election.
+  find('main').ariaBusy = 'true';
   let isDrawn = false;
   /** @type {View} */
   const view = {
@@ -104,6 +106,7 @@ function open() {
       const main = find('main');
       const hadFocus = main.contains(document.activeElement);
       if (!isDrawn) main.replaceChildren();
+      main.ariaBusy = null;
       update(main, children);
       const heading = main.querySelector('h1');
       setTitle(heading?.textContent ?? '');

@@ -1,6 +1,6 @@
 /** All hosts. Members of the cluster come first, with their role. */
 
-import { read } from './api.js';
+import { read, session } from './api.js';
 import { h, link, plural, state, steady, table, title } from './dom.js';
 import { live } from './live.js';
 import { allProblems } from './overview.js';
@@ -43,6 +43,13 @@ export function checkTable(checks) {
   return table('Checks', [['State', 'narrow'], ['Check']], [...checks].sort((a, b) => rank(a) - rank(b)).map(row));
 }
 
+/**
+ * Such a member is only a warning for the cluster.
+ *
+ * @param {Problem} problem
+ */
+const isDown = ({ kind, text }) => kind === 'member' && text.endsWith(' does not answer');
+
 /** @param {View} view */
 export function hosts(view) {
   const order = steady((/** @type {HostRow} */ host) => host.name);
@@ -52,16 +59,18 @@ export function hosts(view) {
     async (/** @type {HostRow[]} */ data) => {
       const [{ found }, problems] = await Promise.all([members(view.signal), allProblems(view.signal)]);
       const ofHosts = problems.filter(({ kind }) => kind !== 'service');
-      const bad = new Map(ofHosts.map(({ name, severity }) => [name, severity]));
+      // The worst problem of a host comes first.
+      const bad = new Map(ofHosts.reverse().map((it) => [it.name, isDown(it) ? 'critical' : it.severity]));
       const rank = (/** @type {HostRow} */ host) => (bad.has(host.name) ? 0 : found.has(host.name) ? 1 : 2);
       const rows = order([...data].sort((a, b) => rank(a) - rank(b)));
       const failing = data.filter((host) => bad.has(host.name)).length;
-      const all = data.length === 1 ? 'The only host works' : `All ${plural(data.length, 'host')} work`;
+      const works = data.length === 1 ? 'The only host works' : `All ${plural(data.length, 'host')} work`;
+      const all = session.outage ? 'The health of hosts is unknown' : works;
       const some = `${failing} of ${plural(data.length, 'host')} ${failing === 1 ? 'has' : 'have'} a problem`;
       const shown = rows.map((host) => ({
         key: host.name,
         cells: [
-          condition(bad.get(host.name) ?? 'passing'),
+          session.outage && !bad.has(host.name) ? state('warn', 'Unknown') : condition(bad.get(host.name) ?? 'passing'),
           link('hosts', host.name),
           host.address,
           found.get(host.name)?.role ?? '',

@@ -68,6 +68,7 @@ function shown({ headline, count, planned = [], hidden = [], unknown = [], clust
   const heading = outage ? `Failed at ${clock(outage.since)}` : 'Fails now';
   // A dead host is one row. It names what fails with it.
   const causes = problems.filter((problem) => !problem.explained_by);
+  causes.sort((a, b) => Number(b.severity === 'critical') - Number(a.severity === 'critical'));
   const explained = problems.length - causes.length;
   // Only the cluster's operators get this problem, but every response says whether the node knows a leader.
   const isLeaderless = cluster.id ? !cluster.leader : outage?.silent === false;
@@ -95,7 +96,11 @@ function shown({ headline, count, planned = [], hidden = [], unknown = [], clust
           [['Key'], ['Change', 'narrow'], ['By', 'wide'], ['When', 'narrow']],
           changes.map(changed),
         )
-      : h('p.quiet', {}, 'No change of a key is known.'),
+      : h(
+          'p.quiet',
+          {},
+          session.token || hidden.length ? 'No key that you may read has changed.' : 'No change of a key is known.',
+        ),
     h('p.below', {}, link('changes', '', 'All changes')),
   ];
 }
@@ -133,8 +138,7 @@ function backup({ id, last_backup, last_backup_test }) {
  */
 const nextStep = (step, runbook) => [
   h('span.next', {}, 'Next step: ', h('code', {}, step)),
-  runbook &&
-    h('span.said', { title: 'Installed in /usr/share/konsul' }, 'See ', h('code', {}, `runbooks/${runbook}.md`)),
+  runbook && h('span.said', {}, 'See ', h('code', {}, `/usr/share/konsul/runbooks/${runbook}.md`)),
 ];
 
 /**

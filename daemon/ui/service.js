@@ -11,6 +11,12 @@ const ROWS_MAX = 500;
 /** @param {Instance} instance */
 const idOf = ({ Node, Service }) => `${Node.Node} ${Service.ID}`;
 
+/** @param {Check} check */
+const isMaintenance = ({ CheckID }) => /^_(node|service)_maintenance/.test(CheckID);
+
+/** @param {Check} check */
+const verb = ({ Status }) => (Status === 'critical' ? 'fails' : 'warns');
+
 /**
  * @param {View} view
  * @param {string} name
@@ -22,6 +28,8 @@ export function service(view, name) {
   /** @type {Instance[]} */
   let instances = [];
   let mayRemove = false;
+  /** Whether instances may be hidden from the visitor. */
+  let isFiltered = false;
 
   /** @param {Instance} instance */
   async function remove({ Node, Service }) {
@@ -61,8 +69,8 @@ export function service(view, name) {
       h(
         'p',
         {},
-        h('strong', {}, `${check.Name} ${check.Status === 'critical' ? 'fails' : 'warns'}.`),
-        ` ${check.Output}`,
+        h('strong', {}, isMaintenance(check) ? 'In maintenance.' : `${check.Name} ${verb(check)}.`),
+        ` ${isMaintenance(check) ? check.Notes : check.Output}`,
       ),
     );
     const rest = passing ? `${plural(passing, 'check')} ${passing === 1 ? 'passes' : 'pass'}` : 'No check passes';
@@ -85,8 +93,8 @@ export function service(view, name) {
   function draw() {
     const path = h('p.path', {}, link('services', '', 'Services'));
     if (instances.length === 0) {
-      const why = h('p', {}, 'No host has an instance of it, or you may not see it.');
-      view.show(path, title(`${name} is not registered`), why);
+      const why = h('p', {}, 'You see an instance only with the permissions service:read and node:read.');
+      view.show(path, title(isFiltered ? `You may not see ${name}` : `${name} is not registered`), isFiltered && why);
       return;
     }
     const inUse = instances.filter((instance) => !isLeftOut(instance)).length;
@@ -107,8 +115,9 @@ export function service(view, name) {
   const again = live(
     view,
     () => keyPath('health/service', name),
-    async (/** @type {Instance[]} */ data) => {
+    async (/** @type {Instance[]} */ data, filtered) => {
       mayRemove = await may('service', 'write', name);
+      isFiltered = filtered || !(await may('service', 'read', name)) || !(await may('node', 'read'));
       instances = order([...data].sort((a, b) => Number(isLeftOut(b)) - Number(isLeftOut(a))));
       draw();
     },

@@ -2,6 +2,18 @@ import assert from 'node:assert/strict';
 import { inspect } from './inspect.mjs';
 import { Visit, newContext } from './support.mjs';
 
+/** The address and the heading of each daily view. */
+const VIEWS = {
+  overview: ['', /no leader/],
+  services: ['services/', /unknown/],
+  service: ['services/consul', /^consul$/],
+  instance: ['instance/consul?host=n2&id=consul', /on n2$/],
+  hosts: ['hosts/', /^2 of/],
+  search: ['keys/?find=colo', /^Keys$/],
+  sessions: ['sessions/', /session/],
+  backups: ['backups/', /backup/],
+};
+
 export async function outage(cluster, browser) {
   await cluster.ctl(['kv', 'put', 'app/color', 'blue']);
   await cluster.ctl(['acl', 'enable']);
@@ -34,6 +46,9 @@ export async function outage(cluster, browser) {
   await visit.click('Services', 'link');
   await visit.heading(/^The health of services is unknown since/);
   await visit.page.getByRole('cell', { name: 'Unknown' }).first().waitFor();
+  await visit.click('Hosts', 'link');
+  await visit.page.getByRole('row', { name: /^Fails n2/ }).waitFor();
+  await visit.page.getByRole('row', { name: /^Unknown n1/ }).waitFor();
   await visit.click('Overview', 'link');
   await visit.heading(/no leader/);
   await visit.text('runbooks/no-leader.md');
@@ -51,6 +66,11 @@ export async function outage(cluster, browser) {
   await late.signIn(token);
   await late.page.goto(`${address}keys/app/color`);
   await late.page.getByRole('region', { name: 'Value', exact: true }).getByText('blue').waitFor();
+  for (const [name, [path, heading]] of Object.entries(VIEWS)) {
+    await late.page.goto(address + path);
+    await late.heading(heading);
+    await inspect(late, `outage-${name}`);
+  }
   await late.click('Access', 'link');
   await late.click('All tokens and policies', 'link');
   await late.heading('Tokens and policies need a leader');

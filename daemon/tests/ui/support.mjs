@@ -56,7 +56,9 @@ export class Cluster {
 
   /** Sends a request to n1, which must succeed, and returns the text of the answer. */
   async ask(method, path, body) {
-    const answer = await fetch(`${this.nodes[0].http}/v1/${path}`, { method, body: body && JSON.stringify(body) });
+    const headers = this.token ? { 'X-Consul-Token': this.token } : {};
+    const request = { method, headers, body: body && JSON.stringify(body) };
+    const answer = await fetch(`${this.nodes[0].http}/v1/${path}`, request);
     const text = await answer.text();
     assert.ok(answer.ok, `${method} ${path}: ${answer.status} ${text}`);
     return text;

@@ -40,6 +40,23 @@ export async function tokens(cluster, browser) {
   await inspect(visit, 'policy');
   const received = (await Promise.all(bodies)).join();
   assert.ok(received.includes('invoices') && !secrets.some((secret) => received.includes(secret)));
+
+  // An operator who may read neither this key nor a host.
+  await cluster.ctl(['acl', 'policy', 'write', 'on-call', '-'], 'operator = "read"');
+  const onCall = await create('on-call', '--policy', 'on-call');
+  cluster.token = own;
+  const id = JSON.parse(await cluster.ask('PUT', 'session/create', { Name: 'payroll' })).ID;
+  await cluster.ask('PUT', `kv/billing/payroll?acquire=${id}`, 'held');
+  const limited = await Visit.open(await newContext(browser), `${cluster.nodes[0].http}/ui/#/access/`);
+  await limited.signIn(onCall);
+  await limited.click('Sessions', 'link');
+  await limited.page.getByRole('row', { name: /^payroll on .*<hidden>$/ }).waitFor();
+  await limited.page.goto(`${cluster.nodes[0].http}/ui/#/services/consul`);
+  await limited.heading('You may not see consul');
+  await limited.close();
+  await limited.page.context().close();
+  await cluster.ask('PUT', `session/destroy/${id}`);
+  cluster.token = undefined;
   await visit.close();
   await context.close();
   await cluster.ctl(['acl', 'disable']);

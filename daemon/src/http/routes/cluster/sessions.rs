@@ -23,6 +23,9 @@ const ID: Param = Param::new("id", "Only the session with this UUID.");
 const AFTER: Param = Param::new("after", "Only sessions after this UUID, the last one of the previous page.");
 const NODE: Param = Param::new("node", "Only sessions of this host.");
 
+/// Replaces the name of a key that the client may not read.
+const HIDDEN: &str = "<hidden>";
+
 const SESSIONS_MAX: usize = 1_000;
 /// The most locks that are listed per session.
 const LOCKS_MAX: usize = 100;
@@ -42,6 +45,9 @@ async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         None => page(&view, after, node.as_deref())?,
     };
     drop(view);
+    let guard = context.guard(request)?;
+    let locks = page.sessions.iter_mut().flat_map(|session| &mut session.locks);
+    locks.filter(|lock| !guard.shows_key(lock.key.as_bytes())).for_each(|lock| HIDDEN.clone_into(&mut lock.key));
     // Without a leader, no session expires and none is renewed.
     if context.contact().known_leader {
         let ids: Vec<[u8; 16]> =
