@@ -56,6 +56,10 @@ pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Ex
 fn print(args: &Refusals, refusals: &[Refusal], nothing: &str, context: &Context) -> anyhow::Result<Exit> {
     if args.as_policy {
         let policies = policies(refusals);
+        if policies.len() > 1 {
+            let count = policies.len();
+            context.output.warn(&format!("these are the policies of {count} clients; give each client only its own"));
+        }
         return context.output.result(&policies, || {
             let texts = policies.iter().map(|(client, rules)| format!("# {client}\n{rules}"));
             texts.collect::<Vec<_>>().join("\n").trim_end().to_owned()
