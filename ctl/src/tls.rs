@@ -6,6 +6,7 @@ use rustls::{
     crypto::{CryptoProvider, ring},
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _},
 };
+use serde::{Deserialize, Serialize};
 use std::{
     io,
     path::{Path, PathBuf},
@@ -16,6 +17,21 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 /// Created for the first server whose address begins with `https`.
 static CONFIG: OnceLock<Result<Arc<ClientConfig>, String>> = OnceLock::new();
+/// Set if all servers are processes on this host.
+static OWN_HOST: OnceLock<Option<Identity>> = OnceLock::new();
+
+/// The files of a certificate for clients.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    pub(crate) cert: PathBuf,
+    pub(crate) key: PathBuf,
+}
+
+/// Declares that no connection of this process leaves the host. They then need no more proof than those without TLS, so the certificate
+/// of a server need not have its local address. `identity` applies unless the environment names another one.
+pub(crate) fn only_to_own_host(identity: Option<Identity>) {
+    OWN_HOST.get_or_init(|| identity);
+}
 
 /// Returns the first of these variables that is set and not empty.
 pub(crate) fn variable(names: &[&'static str]) -> Option<(&'static str, String)> {
@@ -70,27 +86,29 @@ fn config() -> Result<ClientConfig, String> {
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
         .map_err(|error| error.to_string())?;
-    let builder = if variable(&["CONSUL_HTTP_SSL_VERIFY"]).is_some_and(|(_, value)| !is_true(&value)) {
+    let is_waived = variable(&["CONSUL_HTTP_SSL_VERIFY"]).is_some_and(|(_, value)| !is_true(&value));
+    let builder = if is_waived || OWN_HOST.get().is_some() {
         builder.dangerous().with_custom_certificate_verifier(Arc::new(Unverified(provider)))
     } else {
         builder.with_root_certificates(roots()?)
     };
-    let shown = match (
-        variable(&["KONSUL_CLIENT_CERT", "CONSUL_CLIENT_CERT"]),
-        variable(&["KONSUL_CLIENT_KEY", "CONSUL_CLIENT_KEY"]),
+    let file = |names| variable(names).map(|(name, path)| (name, PathBuf::from(path)));
+    let ((of_cert, cert), (of_key, key)) = match (
+        file(&["KONSUL_CLIENT_CERT", "CONSUL_CLIENT_CERT"]),
+        file(&["KONSUL_CLIENT_KEY", "CONSUL_CLIENT_KEY"]),
+        OWN_HOST.get().cloned().flatten(),
     ) {
-        (Some((of_cert, cert)), Some((of_key, key))) => {
-            let pem = read_pem(of_key, Path::new(&key))?;
-            let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|error| format!("{of_key}={key}: {error}"))?;
-            builder
-                .with_client_auth_cert(certificates(of_cert, Path::new(&cert))?, key)
-                .map_err(|error| error.to_string())?
+        (Some(cert), Some(key), _) => (cert, key),
+        (None, None, Some(Identity { cert, key })) => (("cert_file", cert), ("key_file", key)),
+        (None, None, None) => return Ok(builder.with_no_client_auth()),
+        (Some((name, _)), None, _) => return Err(format!("{name} is set, but not KONSUL_CLIENT_KEY, its key")),
+        (None, Some((name, _)), _) => {
+            return Err(format!("{name} is set, but not KONSUL_CLIENT_CERT, its certificate"));
         }
-        (None, None) => builder.with_no_client_auth(),
-        (Some((name, _)), None) => return Err(format!("{name} is set, but not KONSUL_CLIENT_KEY, its key")),
-        (None, Some((name, _))) => return Err(format!("{name} is set, but not KONSUL_CLIENT_CERT, its certificate")),
     };
-    Ok(shown)
+    let secret = PrivateKeyDer::from_pem_slice(&read_pem(of_key, &key)?);
+    let secret = secret.map_err(|error| format!("{of_key}={}: {error}", key.display()))?;
+    builder.with_client_auth_cert(certificates(of_cert, &cert)?, secret).map_err(|error| error.to_string())
 }
 
 /// Returns the configured authorities, otherwise those of this host.
@@ -127,7 +145,7 @@ fn certificates(variable: &str, path: &Path) -> Result<Vec<CertificateDer<'stati
     if found.is_empty() { Err(wrong(&"the file contains no PEM certificate")) } else { Ok(found) }
 }
 
-/// Accepts every certificate of a server, for `CONSUL_HTTP_SSL_VERIFY=false`.
+/// Accepts every certificate of a server, for `CONSUL_HTTP_SSL_VERIFY=false` and on the own host.
 #[derive(Debug)]
 struct Unverified(Arc<CryptoProvider>);
 

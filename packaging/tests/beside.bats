@@ -8,9 +8,9 @@ load hosts
 setup_file() {
   # shellcheck source=/dev/null
   . "$BATS_TEST_DIRNAME/../../scripts/lib/consul.bash"
-  export HOSTS=1
+  export HOSTS="1 2"
   hosts_up kb
-  install --mode=0755 "$(consul_program "$REPO")" "$HOSTS_DIR/1/root/usr/bin/consul"
+  for n in $HOSTS; do install --mode=0755 "$(consul_program "$REPO")" "$HOSTS_DIR/$n/root/usr/bin/consul"; done
   cat >"$HOSTS_DIR/1/root/etc/systemd/system/consul.service" <<END
 [Unit]
 After=network-online.target
@@ -99,4 +99,46 @@ reboot() {
   [[ $status -eq 0 && $output == *"Consul is enabled on this host"* ]]
   is_stopped 1
   [[ $(on 1 systemctl is-enabled konsul.service) == disabled ]]
+}
+
+@test "a Consul with only HTTPS is found and replaced, and what its unit adds is carried over or named" {
+  on 2 sh -c 'mkdir /etc/consul.d && cd /etc/consul.d && consul tls ca create && consul tls cert create -server && chmod a+r ./*'
+  cat >"$HOSTS_DIR/2/root/etc/consul.d/consul.hcl" <<END
+server = true
+bootstrap_expect = 1
+data_dir = "/var/lib/consul"
+bind_addr = "$(address 2)"
+client_addr = "$(address 2)"
+ports { http = -1 https = 8443 }
+ca_file = "/etc/consul.d/consul-agent-ca.pem"
+cert_file = "/etc/consul.d/dc1-server-consul-0.pem"
+key_file = "/etc/consul.d/dc1-server-consul-0-key.pem"
+verify_incoming_https = true
+enable_local_script_checks = true
+performance { raft_multiplier = 1 }
+watches = [{ type = "key" key = "color" args = ["/bin/sh", "-c", "printenv SITE >/run/site"] }]
+END
+  units=$HOSTS_DIR/2/root/etc/systemd/system
+  printf '[Service]\nEnvironment="SITE=a \\"b\\" `c`"\nExecStart=/usr/bin/consul agent -config-dir=/etc/consul.d\n' >"$units/consul.service"
+  printf '[Unit]\nBindsTo=consul.service\n[Service]\nExecStart=sleep infinity\n' >"$units/bound.service"
+  on 2 systemctl start bound.service
+  secure() {
+    on 2 env --chdir=/etc/consul.d CONSUL_HTTP_ADDR="https://$(address 2):8443" CONSUL_TLS_SERVER_NAME=localhost CONSUL_CACERT=consul-agent-ca.pem \
+      CONSUL_CLIENT_CERT=dc1-server-consul-0.pem CONSUL_CLIENT_KEY=dc1-server-consul-0-key.pem consul "$@"
+  }
+  cp "$PACKAGES"/konsul_*.deb "$HOSTS_DIR/2/root/root/konsul.deb"
+  on 2 apt-get install --quiet --yes /root/konsul.deb
+  wait_until "Consul serves" 60 secure kv put color blue
+  run on 2 konsulctl migrate plan
+  echo "$output"
+  [[ $status -eq 7 && $output == *"Stays behind"*"the variable SITE of consul.service"*"BindsTo=consul.service of bound.service"* ]]
+  on 2 konsulctl migrate prepare
+  on 2 rm --force /run/site
+  on 2 konsulctl migrate switch --accept-losses
+  [[ $(secure kv get color) == blue && $(on 2 systemctl is-active consul.service) == inactive ]]
+  wait_until "the watch runs" 30 on 2 test -s /run/site
+  [[ $(on 2 cat /run/site) == 'a "b" `c`' ]]
+  secure kv put color green
+  on 2 konsulctl migrate back --accept-losses
+  [[ $(secure kv get color) == green && $(secure info) == *"server = true"* ]]
 }

@@ -6,6 +6,7 @@ AGENT=00000000-0000-4000-8000-00000000000b
 DEFAULT=00000000-0000-4000-8000-00000000000c
 APP=00000000-0000-4000-8000-00000000000d
 READER=00000000-0000-4000-8000-00000000000e
+MOVER=00000000-0000-4000-8000-000000000009
 LEGACY=a-legacy-secret
 
 # api HOST TOKEN METHOD PATH [OPTION...]: sends a request to the usual port of a host, whichever system has it.
@@ -64,9 +65,24 @@ service {
   port = 80
   token = "$AGENT"
   tags = ["blue"]
+  enable_tag_override = true
   meta { Owner = "shop" }
   check { http = "http://127.0.0.1:8500/v1/status/peers" interval = "1s" timeout = "60s" failures_before_critical = 60 status = "passing" }
 }
+END
+  put_file 4 /etc/consul.d/batch.hcl <<END
+service {
+  name = "batch"
+  token = "$AGENT"
+  check { ttl = "1h" }
+}
+END
+  put_file 4 /etc/systemd/system/app.service <<END
+[Unit]
+Requires=consul.service
+After=consul.service
+[Service]
+ExecStart=sleep infinity
 END
   put_file 5 /etc/consul.d/db.json <<END
 {"service": {"name": "db", "port": 5432, "token": "$AGENT", "checks": [{"args": ["/bin/sh", "-c", "test ! -e /srv/down || exit 2"], "interval": "1s"}]},
@@ -91,6 +107,7 @@ consul_fill() {
     session_prefix "" { policy = "write" } service "worker" { policy = "write" }'
   token "$READER" reader 'key_prefix "" { policy = "read" } key "secret/a" { policy = "deny" }'
   manage PUT acl/create "{\"ID\": \"$LEGACY\", \"Type\": \"client\", \"Rules\": \"key \\\"secret/\\\" { policy = \\\"write\\\" }\"}"
+  manage PUT acl/token "{\"SecretID\": \"$MOVER\", \"Policies\": [{\"Name\": \"global-management\"}]}"
   manage PUT kv/secret/a hidden
   manage PUT kv/public/a shown
   manage PUT catalog/register '{"Node": "mail", "Address": "10.9.0.1", "NodeMeta": {"external-node": "true"}, "Service": {"Service": "smtp", "Port": 25}}'
@@ -99,7 +116,16 @@ consul_fill() {
   # The agents have cached that their tokens were unknown.
   on 4 systemctl restart consul.service
   on 5 systemctl restart consul.service
-  wait_until "host 5 registers a service" 60 api 5 "$APP" PUT agent/service/register --fail --data '{"Name": "worker", "Check": {"TTL": "40s"}}'
+  wait_until "host 5 registers a service" 60 api 5 "$APP" PUT agent/service/register --fail \
+    --data '{"Name": "worker", "EnableTagOverride": true, "Check": {"TTL": "40s"}}'
+  wait_until "host 4 reports a check" 60 api 4 "$AGENT" PUT agent/check/pass/service:batch --fail
+  on 4 systemctl start app.service
+}
+
+# tag HOST SERVICE TAG: adds a tag in the catalog, as tools for the fail-over of databases do.
+tag() {
+  manage PUT catalog/register "$(manage GET "catalog/node/n$1" | jq --arg id "$2" --arg tag "$3" \
+    '{Node: .Node.Node, Address: .Node.Address, SkipNodeUpdate: true, Service: (.Services[$id] | .Tags += [$tag])}')"
 }
 
 # fill PREFIX COUNT: writes keys with values of 100 bytes, in transactions.
@@ -139,10 +165,10 @@ responses() {
       done
       for path in catalog/services catalog/service/{web,smtp,vault} query/blue-web/execute; do
         echo "n$n $token $path: $(api "$n" "$token" GET "$path" | jq --raw-input --compact-output --sort-keys 'fromjson? // "refused" |
-          (.Nodes? | select(.) | map(.Service.ID)) // (arrays | map({Node, Address, ServiceID, ServicePort, Rack: .NodeMeta.Rack, Owner: .ServiceMeta.Owner})) // .')"
+          (.Nodes? | select(.) | map(.Service.ID)) // (arrays | map({Node, Address, ServiceID, ServicePort, Rack: .NodeMeta.Rack, Owner: .ServiceMeta.Owner})) // (objects | map_values(sort)) // .')"
       done
     done
-    for path in {web,smtp,vault}.service.consul blue-web.query.consul n4.node.fra1.consul; do
+    for path in {web,smtp,vault,{one,two}.{web,worker}}.service.consul blue-web.query.consul n4.node.fra1.consul; do
       echo "n$n $path: $(resolves "$n" "$path" && echo resolves)"
     done
   done

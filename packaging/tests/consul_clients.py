@@ -6,7 +6,7 @@ usage: consul_clients.py DIRECTORY TOKEN NAMESPACE...
 Each network namespace is a host. The clients append to files in the directory:
   written     each key whose write was acknowledged
   faults      "KIND: WHAT" for each broken promise
-  pauses      "write|dns HOST SECONDS" for each time that a client had to wait
+  pauses      "write|dns HOST SECONDS END" for each time that a client had to wait
   progress    "NAME" for each round of the other clients
 """
 import base64
@@ -73,7 +73,7 @@ def repeat(host: int, pause_s: float, step: Callable[[], None], measured: str = 
             try:
                 step()
                 if measured and (waited := time.monotonic() - last - pause_s) > 0.1:
-                    note("pauses", f"{measured} {host} {waited:.2f}")
+                    note("pauses", f"{measured} {host} {waited:.2f} {time.time():.2f}")
                 last = time.monotonic()
             except Failed:
                 pass

@@ -18,7 +18,7 @@ setup_file() {
     download "$n" "$PACKAGES"/konsul_*.deb konsul.deb
     as_alice "$n" "sudo apt install ./konsul.deb" >/dev/null
   done
-  as_alice 1 "echo $MANAGEMENT >consul.token"
+  as_alice 1 "echo $MOVER >consul.token"
   mkdir "$CLIENTS"
   touch "$CLIENTS"/{written,faults,pauses,progress}
   "$BATS_TEST_DIRNAME/consul_clients.py" "$CLIENTS" "$APP" "$HOSTS_NAME"-{1..5} >"$CLIENTS/log" 2>&1 3>&- &
@@ -119,6 +119,7 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
       [[ $(ip netns exec "$HOSTS_NAME-$n" curl --silent --noproxy '*' --output /dev/null --write-out '%{http_code}' "http://127.0.0.1:18500/v1/$path") == 403 ]]
     done
   done
+  [[ $(on 1 konsulctl doctor) == *"http.listen 127.0.0.1:8500 is not used until"* ]]
   serves consul 1 2 3 4 5
   clients_are_whole
 }
@@ -148,8 +149,11 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   manage DELETE "acl/token/$(token 00000000-0000-4000-8000-00000000000f gone 'key_prefix "" { policy = "write" }' | jq --raw-output '.AccessorID // empty')"
   manage PUT catalog/deregister '{"Node": "mail"}'
   manage PUT catalog/register '{"Node": "mail2", "Address": "10.9.0.3", "Service": {"Service": "smtp", "Port": 25}}'
-  responses >"$HOSTS_DIR/before"
+  tag 4 web one
+  tag 5 worker one
+  responses | tee "$HOSTS_DIR/before" | grep 'one.worker.*resolves'
   session=$(leader_key)
+  application=$(on 4 systemctl show --property=InvocationID app.service)
   : >"$CLIENTS/pauses"
   documented 1 "sudo konsulctl migrate switch"
   serves konsul 1 2 3 4 5
@@ -158,8 +162,12 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   [[ $(leader_key) == "$session" ]]
   ! grep --ignore-case demot "$CLIENTS/pg1.log" || false
   [[ $(manage GET 'kv/bulk/?keys' | jq length) == "${KEYS:-10000}" ]]
-  has_services web db worker
+  has_services web db worker batch
   clients_are_whole
+  # A unit that requires Consul's has kept running, and can be restarted.
+  on 4 systemctl is-active app.service
+  [[ $(on 4 systemctl show --property=InvocationID app.service) == "$application" ]]
+  on 4 systemctl restart app.service
   # Konsul has the ports itself, and Consul cannot be started by mistake.
   for n in $HOSTS; do
     on "$n" systemctl start consul.service
@@ -178,6 +186,26 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   wait_until "the watch runs as Consul's user" 20 watched_is red
 }
 
+@test "the way back needs every host and a management token, and names a lock whose holder may not notice its end" {
+  run on 1 konsulctl migrate back --without n5
+  [[ $status -eq 3 && $output == *"n5 has to take part"* ]]
+  session=$(manage PUT session/create | jq --raw-output .ID)
+  manage PUT "kv/unguarded?acquire=$session"
+  manage DELETE "acl/token/$(api 1 "$MOVER" GET acl/token/self | jq --raw-output .AccessorID)"
+  run on 1 konsulctl migrate back
+  [[ $status -eq 3 && $output == *--token-file* ]]
+  run on 1 konsulctl migrate back --token-file - <<<"$APP"
+  echo "$output"
+  [[ $status -eq 3 && $output == *"Consul refuses the token"* ]]
+  run on 1 konsulctl migrate back --token-file - <<<"$MOVER"
+  echo "$output"
+  [[ $status -eq 3 && $output == *"the lock on unguarded"*--accept-losses* ]]
+  [[ $(api 1 "$MOVER" GET acl/token/self) == *"ACL not found"* ]]
+  manage PUT "session/destroy/$session"
+  serves konsul 1 2 3 4 5
+  clients_are_whole
+}
+
 @test "after the way back Consul has an hour's writes, and all services two minutes later" {
   kill "$(cat "$HOSTS_DIR/patroni.pid")"
   fill hour/ 36000
@@ -189,6 +217,9 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   manage PUT catalog/register '{"Node": "printer", "Address": "10.9.0.4", "Service": {"Service": "ipp"}}'
   session=$(api 4 "$APP" PUT session/create --data '{"TTL": "1h"}' | jq --raw-output .ID)
   manage PUT "kv/new-lock?acquire=$session"
+  wait_until "the new service passes" 30 has_services cache
+  tag 4 web two
+  tag 5 worker two
   responses >"$HOSTS_DIR/before"
   keys() { manage GET "kv/$1/?recurse" | jq --compact-output 'map([.Key, .Value, .Flags])' | sha256sum; }
   expected=$(keys bulk && keys hour)
@@ -200,13 +231,20 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   [[ $(keys bulk && keys hour) == "$expected" ]]
   # A placeholder keeps the lock of a session that Consul lacks.
   manage GET kv/new-lock | jq --exit-status --arg id "$session" '.[0].Session | . and . != $id'
-  wait_until "the services pass" 30 has_services web db worker cache ipp smtp
+  wait_until "the services pass" 30 has_services web db worker batch cache ipp smtp
+  [[ $(api 1 "$MOVER" GET acl/token/self) == *"ACL not found"* ]]
+  on 4 systemctl is-active app.service
   responses | diff "$HOSTS_DIR/before" -
   manage PUT kv/app/color green
   wait_until "Consul runs the watch" 20 watched_is green
   [[ $(on 5 systemctl is-active konsul-watch@consul-1.service) == inactive ]]
   # Consul keeps its own lock indexes, and the indexes of what has not changed.
   clients_are_whole 'fencing|quiet|session'
+  # Konsul keeps the keys, so it has to learn that a token is deleted.
+  aside() { ip netns exec "$HOSTS_NAME-1" curl --fail --noproxy '*' --header "X-Consul-Token: $LEGACY" http://127.0.0.1:18500/v1/kv/secret/a; }
+  aside
+  manage PUT "acl/destroy/$LEGACY"
+  wait_until "Konsul refuses the token" 100 eval '! aside'
   # Consul's agents overwrite the catalog every minute, and its leader removes unknown members.
   sleep $((end > SECONDS ? end - SECONDS : 0))
   has_services web db worker cache ipp smtp

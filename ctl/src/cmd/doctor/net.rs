@@ -2,6 +2,7 @@
 
 use super::finding::{AS_ROOT, Finding, ok, problem, unknown};
 use super::settings::Settings;
+use crate::cmd::migrate;
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,6 +15,7 @@ const RESOLVE: Duration = Duration::from_secs(3);
 const FOR_RESOLVED: &str = "/etc/systemd/resolved.conf.d/konsul.conf";
 /// The service that every cluster has. Its instances are the members.
 const MEMBERS: &str = "consul";
+const PORT: &str = "port";
 /// The state of a listening socket in /proc/net/tcp.
 const LISTEN: &str = "0A";
 /// Programs that may use the configured ports. systemd holds them for the daemon.
@@ -23,26 +25,31 @@ const OURS: [&str; 2] = ["konsuld", "systemd"];
 pub(super) fn ports(settings: &Settings, is_agent: bool) -> Vec<Finding> {
     let listening = listening();
     let used = settings.listens().into_iter().filter(|(key, _)| !is_agent || *key != "peer.listen");
-    used.map(|(key, address)| port(key, address, &listening)).collect()
+    let is_aside = migrate::is_konsul_aside();
+    let look = |(key, address)| match key {
+        "peer.listen" => port(key, address, &listening),
+        _ if is_aside => ok(PORT, format!("{key} {address} is not used until `konsulctl migrate switch` has finished")),
+        _ => port(key, address, &listening),
+    };
+    used.map(look).collect()
 }
 
 fn port(key: &'static str, wanted: SocketAddr, listening: &[(SocketAddr, String)]) -> Finding {
-    const CHECK: &str = "port";
     let clash = |found: &SocketAddr| {
         let same_ip = found.ip() == wanted.ip() || found.ip().is_unspecified() || wanted.ip().is_unspecified();
         found.port() == wanted.port() && same_ip
     };
     let Some((_, inode)) = listening.iter().find(|(address, _)| clash(address)) else {
-        return ok(CHECK, format!("{key} {wanted} is free"));
+        return ok(PORT, format!("{key} {wanted} is free"));
     };
     match holder(inode) {
-        Some((_, name)) if OURS.contains(&name.as_str()) => ok(CHECK, format!("{key} {wanted} is held by {name}")),
+        Some((_, name)) if OURS.contains(&name.as_str()) => ok(PORT, format!("{key} {wanted} is held by {name}")),
         Some((pid, name)) => problem(
-            CHECK,
+            PORT,
             format!("{key} {wanted} is in use by {name} (process {pid})"),
             format!("stop that process, or give {key} another port"),
         ),
-        None => unknown(CHECK, format!("{key} {wanted} is in use; only root can see by which process"), AS_ROOT),
+        None => unknown(PORT, format!("{key} {wanted} is in use; only root can see by which process"), AS_ROOT),
     }
 }
 

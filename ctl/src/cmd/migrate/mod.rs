@@ -12,6 +12,8 @@ mod record;
 mod request;
 mod status;
 
+pub(crate) use host::is_konsul_aside;
+
 use crate::{context::Context, exit::Exit, journal};
 use host::Installation;
 

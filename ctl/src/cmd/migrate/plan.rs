@@ -1,6 +1,9 @@
 //! `konsulctl migrate plan`: gives each object and each setting of Consul a verdict.
 
-use super::consul::{configuration, objects, settings};
+use super::{
+    consul::{configuration, objects, process, settings},
+    host::{self, surroundings},
+};
 use crate::{
     cmd::transfer::{self, Forecast, Item, Verdict},
     context::Context,
@@ -24,9 +27,9 @@ use std::path::PathBuf;
                   konsulctl migrate plan http://consul.example:8500 --config ./consul.d --json"
 )]
 pub(crate) struct Plan {
-    /// A server or an agent of Consul
-    #[arg(value_name = "URL", default_value = "http://127.0.0.1:8500")]
-    from: Server,
+    /// A server or an agent of Consul [default: the agent on this host, else http://127.0.0.1:8500]
+    #[arg(value_name = "URL")]
+    from: Option<Server>,
     /// File with a management token of Consul; `-` reads stdin [default: the token in the environment]
     #[arg(long, value_name = "FILE")]
     token_file: Option<String>,
@@ -52,9 +55,17 @@ struct Line {
 
 pub(super) async fn run(args: &Plan, context: &Context) -> anyhow::Result<Exit> {
     let documents = if args.config.is_empty() { configuration::of_agents()? } else { configuration::at(&args.config)? };
-    let source = transfer::source(&args.from, args.token_file.as_deref(), context)?;
-    let mut items = Box::pin(objects::forecast(&source, &args.from)).await?;
+    let agents = if args.config.is_empty() { process::agents()? } else { Vec::new() };
+    let local = || agents.first().filter(|_| agents.len() == 1).and_then(|agent| host::find_api(agent, &documents));
+    let usual = || Server::Tcp { host: "127.0.0.1".to_owned(), port: 8500, tls: false };
+    let from = args.from.clone().or_else(local).unwrap_or_else(usual);
+    let source = transfer::source(&from, args.token_file.as_deref(), context)?;
+    let mut items = Box::pin(objects::forecast(&source, &from)).await?;
     items.extend(documents.iter().flat_map(settings::forecast));
+    for agent in &agents {
+        let unknown = |error| vec![Item::stays_behind("the unit of Consul", format!("it is unknown: {error:#}"))];
+        items.extend(surroundings::forecast(agent, &documents).await.unwrap_or_else(unknown));
+    }
     let verdicts = Verdicts::of(items);
     context.output.result(&verdicts, || verdicts.in_words())?;
     Ok(if verdicts.stays_behind.is_empty() { Exit::Done } else { Exit::Partial })

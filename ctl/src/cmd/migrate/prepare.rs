@@ -41,15 +41,8 @@ const START: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(200);
 /// Separates the join token for servers from that for agents.
 const SEPARATOR: char = '+';
-/// The service reaches Consul with the same certificates as this command.
-const TLS_VARIABLES: [&str; 6] = [
-    "CONSUL_CACERT",
-    "CONSUL_CAPATH",
-    "CONSUL_CLIENT_CERT",
-    "CONSUL_CLIENT_KEY",
-    "CONSUL_TLS_SERVER_NAME",
-    "CONSUL_HTTP_SSL_VERIFY",
-];
+/// The service shows Consul the same certificate as this command.
+const TLS_VARIABLES: [&str; 4] = ["CONSUL_CLIENT_CERT", "CONSUL_CLIENT_KEY", "KONSUL_CLIENT_CERT", "KONSUL_CLIENT_KEY"];
 
 /// `konsulctl migrate prepare`.
 #[derive(Debug, clap::Args)]
@@ -195,6 +188,8 @@ async fn check_first(host: &Installation, consul: &Client, forms: bool) -> anyho
 /// Writes the files, and starts Konsul with them.
 async fn install(setup: &Setup, konsul: &Client) -> anyhow::Result<()> {
     let host = &setup.installation;
+    let variables = TLS_VARIABLES.iter().filter_map(|name| Some(format!("{name}={}\n", env::var(name).ok()?)));
+    save(&system::own("environment"), variables.collect::<String>(), Readers::Root)?;
     if Installation::load().is_ok_and(|before| before == *host) && setup.files.iter().all(|file| file.path.exists()) {
         return Ok(());
     }
@@ -213,8 +208,6 @@ async fn install(setup: &Setup, konsul: &Client) -> anyhow::Result<()> {
         host.install_drop_ins()?;
         save(&file.path, &file.content, file.readers)?;
     }
-    let variables = TLS_VARIABLES.iter().filter_map(|name| Some(format!("{name}={}\n", env::var(name).ok()?)));
-    save(&system::own("environment"), variables.collect::<String>(), Readers::Root)?;
     systemctl(&["daemon-reload"]).await?;
     systemctl(&["stop", "konsul.service", "konsul-*.socket"]).await?;
     systemctl(&["enable", "--now", "--no-block", "konsul.service", "konsul-backup.timer", "konsul-verify.timer"])

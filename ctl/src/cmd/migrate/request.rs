@@ -9,12 +9,10 @@ use super::{
 use crate::{
     bearer,
     client::{ApiRequest, Client},
-    cmd::{discovery::import::mirror, transfer::MANAGEMENT_POLICY},
+    cmd::discovery::import::mirror,
     context::Context,
     exit::{Exit, Stopped, unmet},
-    json::{elements, text},
 };
-use hyper::header::HeaderValue;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, time::Duration};
@@ -66,7 +64,7 @@ pub(crate) struct Switch {
 pub(crate) struct Back {
     #[command(flatten)]
     options: Options,
-    /// File with a management token of Consul, from before the switch, if that of `migrate prepare` was deleted
+    /// File with a management token that Consul had at the switch, if that of `migrate prepare` was deleted
     #[arg(long, value_name = "FILE")]
     token_file: Option<String>,
 }
@@ -107,30 +105,12 @@ pub(super) async fn back(args: &Back, context: &Context) -> anyhow::Result<Exit>
     if record.state.step == Step::Switched {
         check_return(&args.options, konsul).await?;
         if let Some(path) = args.token_file.as_ref().filter(|_| record.state.accessor.is_some()) {
-            adopt(bearer::in_file(path)?, &mut record.state, &host, context).await?;
+            attempt::offer_token(&bearer::in_file(path)?, &mut record.state, konsul).await?;
         }
         record.state.token(konsul).await?;
         request(&mut record, Step::StartingConsul, &host.name, &args.options, konsul).await?;
     }
     watch(record.state, Step::Prepared, context).await
-}
-
-/// Makes a management token of Consul the one of the move. If Konsul has deleted the former one, it is taken for that one.
-async fn adopt(secret: HeaderValue, state: &mut State, host: &Installation, context: &Context) -> anyhow::Result<()> {
-    match host.konsul(Target::Owner, secret.clone()).get::<Value>("/v1/acl/token/self").await {
-        Ok(token) if elements(&token, "Policies").iter().any(|policy| policy["ID"] == MANAGEMENT_POLICY) => {
-            state.accessor = Some(text(&token, "AccessorID").to_owned());
-        }
-        Err(error) if error.status() == Some(403) && state.token(&context.client).await.is_err() => {
-            let token = json!({ "AccessorID": state.accessor, "SecretID": secret.to_str()?,
-                "Description": "Restored by `konsulctl migrate back`", "Policies": [{ "ID": MANAGEMENT_POLICY }] });
-            let token: Value = context.client.json(&ApiRequest::put("/v1/acl/token?imported").json(&token)?).await?;
-            let accessor = text(&token, "AccessorID");
-            context.output.note(&format!("The management token {accessor} is valid again; delete it afterwards."));
-        }
-        Ok(_) | Err(_) => return Err(unmet("--token-file has no management token that both systems know")),
-    }
-    Ok(())
 }
 
 /// Checks that no client would keep using Konsul, and that none would use Consul before it has all data.

@@ -23,16 +23,16 @@ pub(crate) async fn forecast(source: &Client) -> anyhow::Result<Vec<Forecast>> {
         Item::not_needed(format!("service {SERVERS}"), "Konsul registers its own servers under this name"),
     ];
     for Item { what, verdict } in plan::plan(&inventory, &Destination { datacenter, ..Destination::default() }).items {
-        let mut parts = Vec::new();
+        let (mut parts, mut how) = (Vec::new(), HOW);
         let refusal = match &verdict {
             Verdict::ComesAlong(Object::Host { copy, .. }) => {
-                parts = of_host(copy);
+                (parts, how) = (of_host(copy), "without its id");
                 None
             }
             Verdict::ComesAlong(Object::Query(query)) => refusal(query),
             Verdict::ComesAlong(Object::KnownQuery) | Verdict::NotNeeded(_) | Verdict::StaysBehind(_) => None,
         };
-        let verdict = refusal.map_or_else(|| verdict.map(|_| HOW.to_owned()), Verdict::StaysBehind);
+        let verdict = refusal.map_or_else(|| verdict.map(|_| how.to_owned()), Verdict::StaysBehind);
         items.push(Item { what, verdict });
         items.extend(parts);
     }

@@ -60,10 +60,32 @@ pub(crate) async fn differences(
     Ok(lines)
 }
 
+fn has_tags_of_catalog(service: &Value) -> bool {
+    service["EnableTagOverride"] == true
+}
+
+/// Copies the tags that clients have set in the catalog, which the agents of these hosts do not know. Returns what stays behind.
+pub(crate) async fn copy_tags(hosts: &BTreeSet<String>, from: &Client, to: &Client) -> anyhow::Result<Vec<String>> {
+    let mut report = Report::default();
+    for mut host in inventory::hosts(hosts.iter().cloned().collect(), from).await? {
+        host.retain(|service| has_tags_of_catalog(service) && !is_of_mesh(service));
+        host.checks.clear();
+        for registration in host.registrations(None).iter().filter(|it| it["Service"].is_object()) {
+            let request = ApiRequest::put("/v1/catalog/register").json(registration)?;
+            if let Some(why) = transfer::refusal(&request, to).await? {
+                let id = text(&registration["Service"], "ID");
+                report.leave(&format!("the tags of the service {id} on {}", host.name()), &why);
+            }
+        }
+    }
+    Ok(report.left)
+}
+
 fn facts(host: &Host) -> BTreeMap<String, String> {
     let mut facts = BTreeMap::from([("the address".to_owned(), text(&host.node, "Address").to_owned())]);
     for service in &host.services {
-        let tags = essence(&service["Tags"]).map(|tags| format!(" {tags}")).unwrap_or_default();
+        let tags = essence(&service["Tags"]).filter(|_| !has_tags_of_catalog(service));
+        let tags = tags.map(|tags| format!(" {tags}")).unwrap_or_default();
         let port = service["Port"].as_u64().unwrap_or(0);
         let fact = format!("{} at {}:{port}{tags}", text(service, "Service"), text(service, "Address"));
         facts.insert(format!("service {}", text(service, "ID")), fact);

@@ -2,7 +2,7 @@
 
 use super::{
     conductor::{Conductor, STEP, copy_limit},
-    keys,
+    keys, token,
 };
 use crate::{
     checksum::Checksum,
@@ -20,6 +20,7 @@ use crate::{
     json::text,
 };
 use anyhow::{Context as _, ensure};
+use hyper::header::HeaderValue;
 use konsul_api::{
     acl::{Mode, ModeAnswer, description_for_way_back},
     kv::KvEntry,
@@ -59,12 +60,18 @@ pub(super) async fn run(mut conductor: Conductor<'_>) -> anyhow::Result<()> {
     let konsul = &conductor.konsul.client;
     let consul =
         Context::new(conductor.host.consul(Target::ConsulAside, conductor.token.clone()), conductor.konsul.output);
+    let offered = token::take_offered()?;
     conductor.confirmed(READY).await?;
     // Consul may still be electing, or have lost a client for a moment.
-    consul.client.json_within::<Value>(&ApiRequest::get("/v1/catalog/services?consistent"), STEP).await?;
+    let anonymous = conductor.host.consul(Target::ConsulAside, HeaderValue::from_static("anonymous"));
+    anonymous.json_within::<Value>(&ApiRequest::get("/v1/catalog/services?consistent"), STEP).await?;
+    if conductor.state.accessor.is_some() {
+        token::introduce(&conductor.token, offered, &conductor.state, &consul.client).await?;
+    }
     ensure!(!may_hide_entries(&consul.client).await?, "the token is no management token of Consul; use --token-file");
     conductor.refuse_strangers(&consul.client, true).await?;
     keys::keep_sessions(konsul, &consul.client).await?;
+    conductor.losses.extend(keys::bound_to_checks(konsul).await?);
     if conductor.state.accessor.is_some() {
         Box::pin(create_tokens(&conductor, &consul.client)).await?;
     } else if konsul.get::<ModeAnswer>("/v1/acl/mode").await?.mode != Mode::Off {

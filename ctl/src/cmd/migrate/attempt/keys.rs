@@ -143,7 +143,7 @@ pub(super) async fn copy_to_konsul(consul: &Client, konsul: &Client, beyond: u64
     let (lines, count, held) = encoded.await??;
     replace(lines, count, beyond, konsul).await?;
     each(sessions.values(), async |session| {
-        let checks = [&session.node_checks[..], &session.checks].concat();
+        let checks: BTreeSet<&String> = session.node_checks.iter().chain(&session.checks).collect();
         let body = json!({ "Name": session.name, "Node": session.node, "LockDelay": format!("{}ns", session.lock_delay),
             "Behavior": session.behavior, "TTL": session.ttl, "NodeChecks": checks, "ServiceChecks": session.service_checks });
         let request = ApiRequest::put(format!("/v1/internal/migration/session/{}", session.id)).json(&body)?;
@@ -235,13 +235,13 @@ pub(super) async fn unguarded(held: &[KvEntry], konsul: &Client, consul: &Client
 }
 
 /// Names the sessions that a restart of their agent may end, because its checks begin as critical.
-pub(super) async fn bound_to_checks(consul: &Client) -> anyhow::Result<Vec<String>> {
+pub(super) async fn bound_to_checks(system: &Client) -> anyhow::Result<Vec<String>> {
     let is_bound = |session: &Session| {
         let of_services = session.service_checks.iter().flatten().map(|check| &check.id);
         session.node_checks.iter().chain(&session.checks).chain(of_services).any(|id| id != "serfHealth")
     };
-    let why = "it depends on a check, and may end while a single server of Consul is replaced";
-    let bound = sessions(consul).await?.into_values().filter(is_bound);
+    let why = "it depends on a check, and may end when Consul restarts";
+    let bound = sessions(system).await?.into_values().filter(is_bound);
     Ok(bound.map(|session| format!("session {:?} on {}: {why}", session.name, session.node)).collect())
 }
 

@@ -4,9 +4,11 @@ mod back;
 mod conductor;
 mod keys;
 mod switch;
+mod token;
 
 pub(super) use keys::reserve_indexes;
 pub(super) use switch::servers;
+pub(super) use token::offer as offer_token;
 
 use super::{
     host::{Installation, Target},

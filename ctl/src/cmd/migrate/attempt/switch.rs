@@ -59,6 +59,7 @@ impl Copy {
             conductor.losses.extend(Box::pin(self.access.copy_to_konsul(consul, konsul, &self.dns_tokens)).await?);
         }
         conductor.losses.extend(Box::pin(self.catalog.copy(consul, &konsul.client)).await?);
+        conductor.losses.extend(mirror::copy_tags(&conductor.hosts, consul, &konsul.client).await?);
         conductor.losses.extend(Box::pin(keys::copy_to_konsul(consul, &konsul.client, beyond)).await?);
         Ok(())
     }

@@ -74,7 +74,11 @@ const SETTINGS: &[(&str, Fate)] = &[
     ("limits.http_max_conns_per_client", Same("http.connections_per_client_max", Form::Number)),
     ("log_level", Key("log.level")),
     ("acl.tokens.default acl_token", Key("http.default_token_file")),
-    ("acl.tokens.dns", Step("as permissions of the anonymous token to read hosts and services")),
+    ("acl.tokens.dns", Lost("the anonymous token gets its permissions to read hosts and services, also over HTTP")),
+    (
+        "acl.tokens.agent_master acl.tokens.agent_recovery acl_agent_master_token",
+        Lost("Konsul refuses this token; root has the admin socket of each host"),
+    ),
     ("server", Step("as the role with which this host joins")),
     ("non_voting_server read_replica", Lost("this server votes until you run `konsulctl cluster demote`")),
     ("acl.enabled acl_datacenter acl.default_policy acl_default_policy", Step("as the mode of access control")),
@@ -104,8 +108,8 @@ const SETTINGS: &[(&str, Fate)] = &[
     (
         "verify_outgoing verify_server_hostname verify_incoming_rpc server_name auto_encrypt tls.internal_rpc \
          tls.defaults.verify_outgoing tls.defaults.verify_server_hostname tls.https.verify_outgoing \
-         acl.tokens.agent acl.tokens.agent_master acl.tokens.agent_recovery acl.tokens.replication \
-         acl.tokens.config_file_service_registration acl_agent_token acl_agent_master_token acl_replication_token",
+         acl.tokens.agent acl.tokens.replication \
+         acl.tokens.config_file_service_registration acl_agent_token acl_replication_token",
         Idle("nodes of Konsul identify themselves by certificates of their cluster"),
     ),
     (

@@ -5,7 +5,7 @@
 use super::{
     installation::{Installation, Raft},
     ports::Target,
-    registrations::Copier,
+    registrations::{self, Copier},
     relay::Relay,
     setup::Setup,
     system::{self, Readers},
@@ -32,6 +32,8 @@ const SETTLE: Duration = Duration::from_secs(2);
 const TURN: Duration = Duration::from_secs(15);
 /// While this file exists, clients register in Konsul, and Consul's data directory is outdated.
 const HANDED_OVER: &str = "registrations-are-in-konsul";
+/// While this file exists, Consul has come back, but may lack tags and the state of TTL checks.
+const RETURNED: &str = "consul-has-returned";
 
 /// The condition of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -253,6 +255,9 @@ impl Follower<'_> {
             host.end_consul(state.attempt).await?;
             self.relay.close().await;
             self.relay.drained().await;
+            if system::own(HANDED_OVER).exists() {
+                system::save(&system::own(RETURNED), "", Readers::Root)?;
+            }
             system::remove(&system::own(HANDED_OVER))?;
             Installation::unblock_consul()?;
             self.relay.pass(Target::Owner);
@@ -282,6 +287,10 @@ impl Follower<'_> {
         if !was_done && !self.host.has_leader(Target::Owner).await {
             return Ok(false);
         }
+        if system::own(RETURNED).exists() {
+            registrations::repeat(self.host, self.konsul, &self.consul(Target::Owner, state).await?).await?;
+            system::remove(&system::own(RETURNED))?;
+        }
         if !was_done && state.step == Step::Copying {
             ensure!(
                 Setup::derive().await?.installation == *self.host,
@@ -299,12 +308,17 @@ impl Follower<'_> {
         Ok(())
     }
 
-    async fn copy_to_consul(&mut self, state: &State) -> anyhow::Result<()> {
+    /// Returns a client with the token that `back` has created for the services of this host.
+    async fn consul(&self, target: Target, state: &State) -> anyhow::Result<Client> {
         let secret = match state.accessor {
             Some(_) => self.konsul.get::<Token>("/v1/internal/migration/token").await?.secret_id,
             None => String::new(),
         };
-        let consul = self.host.consul(Target::ConsulAside, HeaderValue::from_str(&secret)?);
+        Ok(self.host.consul(target, HeaderValue::from_str(&secret)?))
+    }
+
+    async fn copy_to_consul(&mut self, state: &State) -> anyhow::Result<()> {
+        let consul = self.consul(Target::ConsulAside, state).await?;
         self.report.losses =
             record::shortened(Copier::default().copy_to_consul(self.host, self.konsul, &consul).await?);
         Ok(())

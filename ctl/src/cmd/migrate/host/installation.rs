@@ -10,6 +10,7 @@ use crate::{
     exit::unmet,
     json::text,
     server::{ADMIN_SOCKET, Server},
+    tls::{self, Identity},
 };
 use anyhow::Context as _;
 use hyper::header::HeaderValue;
@@ -44,6 +45,8 @@ pub(crate) struct Installation {
     pub(super) ports: Vec<Port>,
     /// The address at which this program reaches Consul.
     pub(super) api: Port,
+    /// The certificate that this program shows there, if it is asked for one.
+    pub(super) identity: Option<Identity>,
     /// The units that replace Consul's watches.
     pub(super) watches: Vec<String>,
     /// The accessor of the token with which the agent answers DNS queries.
@@ -95,10 +98,7 @@ pub(super) fn http_port(ports: &[Port]) -> Port {
 
 /// Returns a client that sends this token, and not that of the environment.
 pub(super) fn client(port: Port, target: Target, token: HeaderValue) -> Client {
-    let address = port.at(target);
-    let tls = port.protocol == Protocol::Https;
-    Client::new(vec![Server::Tcp { host: address.ip().to_string(), port: address.port(), tls }], TIMEOUT)
-        .by(Some(token))
+    Client::new(vec![port.server(target)], TIMEOUT).by(Some(token))
 }
 
 impl Service {
@@ -115,7 +115,11 @@ impl Installation {
     pub(crate) fn load() -> anyhow::Result<Self> {
         let path = Self::path();
         match fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes).with_context(|| format!("read {}", path.display())),
+            Ok(bytes) => {
+                let host: Self = serde_json::from_slice(&bytes).with_context(|| format!("read {}", path.display()))?;
+                tls::only_to_own_host(host.identity.clone());
+                Ok(host)
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 Err(unmet("this host is not prepared; run `sudo konsulctl migrate prepare` here first"))
             }

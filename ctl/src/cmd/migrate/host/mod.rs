@@ -7,11 +7,13 @@ mod ports;
 mod registrations;
 mod relay;
 mod setup;
+pub(super) mod surroundings;
 pub(super) mod system;
 mod units;
 
 pub(super) use follower::follow;
 pub(super) use installation::{Installation, Raft, konsul};
 pub(super) use ports::{PEER, Target};
-pub(super) use setup::{CONFIG, Setup};
+pub(super) use setup::{CONFIG, Setup, find_api};
 pub(super) use units::blocked_by;
+pub(crate) use units::is_konsul_aside;

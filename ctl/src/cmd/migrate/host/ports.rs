@@ -1,5 +1,6 @@
 //! The addresses at which clients reach Consul, and the side ports on which either system runs while it does not have them.
 
+use crate::server::Server;
 use serde::{Deserialize, Serialize};
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -74,5 +75,10 @@ impl Port {
             Target::ConsulAside => SocketAddr::new(ip, self.protocol.consul_aside()),
             Target::Owner => SocketAddr::new(ip, self.address.port()),
         }
+    }
+
+    pub(super) fn server(self, target: Target) -> Server {
+        let address = self.at(target);
+        Server::Tcp { host: address.ip().to_string(), port: address.port(), tls: self.protocol == Protocol::Https }
     }
 }

@@ -157,6 +157,30 @@ fn is_ttl(row: &&Value) -> bool {
     !text(&row["ChkType"], "TTL").is_empty()
 }
 
+/// Returns whether clients may have changed the tags of this service in the catalog.
+fn has_own_tags(row: &&Value) -> bool {
+    row["Service"]["EnableTagOverride"] == true
+}
+
+/// Repeats what Consul forgets when it restarts. It does not load the last reports for the TTL checks of the services in its files. And
+/// it takes changed tags from any server, which may still be replaying its log.
+pub(super) async fn repeat(installation: &Installation, konsul: &Client, consul: &Client) -> anyhow::Result<()> {
+    let (rows, services) = (of_konsul(konsul).await?, consul.get::<Value>("/v1/agent/services").await?);
+    for (id, body) in Registrations::of(elements(&rows, "Services").iter().filter(has_own_tags), [].iter()).services {
+        if services[&id].is_object() {
+            consul.ask(&ApiRequest::put("/v1/agent/service/register").json(&body)?).await?.bytes().await?;
+        }
+    }
+    let checks: Value = consul.get("/v1/agent/checks").await?;
+    for (id, state) in Registrations::of_consul(&installation.service.data_dir)?.reports {
+        if checks[&id]["Type"] == "ttl" && checks[&id]["Status"] != state["Status"] {
+            let request = ApiRequest::put(ApiPath::below("/v1/agent/check/update/", &id));
+            consul.ask(&request.json(&only(&state, &["Status", "Output"]))?).await?.bytes().await?;
+        }
+    }
+    Ok(())
+}
+
 impl Copier {
     /// Gives Konsul the definitions that Consul's files have now.
     pub(super) async fn copy_files(&mut self, installation: &Installation, konsul: &Client) -> anyhow::Result<()> {
@@ -180,6 +204,10 @@ impl Copier {
         let of_api = |member| elements(&rows, member).iter().filter(|row| row["IsInFile"] != true);
         let of_ttl = elements(&rows, "Checks").iter().filter(is_ttl).map(|row| text(&row["Check"], "CheckID"));
         let of_ttl: BTreeSet<&str> = of_ttl.collect();
+        // `back` has registered these only for their tags.
+        for row in elements(&rows, "Services").iter().filter(|row| row["IsInFile"] == true && has_own_tags(row)) {
+            wanted.services.remove(text(&row["Service"], "ID"));
+        }
         // Consul keeps the last report of a check that was removed from its files.
         wanted.reports.retain(|id, _| of_ttl.contains(id.as_str()) || wanted.checks.contains_key(id));
         let mut losses = self.apply(&wanted, &Registrations::of(of_api("Services"), of_api("Checks")), konsul).await?;
@@ -205,7 +233,8 @@ impl Copier {
             let check = &row["Check"];
             let is_of_service =
                 services.contains(text(&row["Service"], "ID")) || services.contains(text(check, "ServiceID"));
-            row["IsInFile"] == true && (is_of_service || checks.contains(text(check, "CheckID")))
+            let is_same = row["IsInFile"] == true && !has_own_tags(row);
+            is_same && (is_of_service || checks.contains(text(check, "CheckID")))
         };
         let new = |member| elements(&rows, member).iter().filter(|row| !is_known(row));
         let mut wanted = Registrations::of(new("Services"), new("Checks"));

@@ -4,6 +4,7 @@ use super::{
     installation::{Installation, Service, client, http_port},
     konsul_toml::{Config, DEFAULT_TOKEN, Facts, of_tls},
     ports::{Port, Protocol, Target},
+    surroundings::{self, Variables},
     system::{self, Readers},
 };
 use crate::{
@@ -20,7 +21,9 @@ use crate::{
         transfer::{Datacenters, Item},
     },
     exit::unmet,
-    file, hcl, json, server,
+    file, hcl, json,
+    server::{self, Server},
+    tls::{self, Identity},
 };
 use anyhow::Context as _;
 use hyper::header::HeaderValue;
@@ -69,10 +72,13 @@ impl Setup {
         }
         let text = |name| configuration::text(&documents, name).map(|(text, _)| text);
         let listeners = process.listeners()?;
-        let mut ports: Vec<Port> = Protocol::ALL.into_iter().flat_map(|it| ports(it, &documents, &listeners)).collect();
-        let api = *ports.iter().find(|port| port.protocol != Protocol::Dns).context("Consul has no port for HTTP")?;
+        let mut ports = ports(&documents, &listeners);
+        let api = api(&ports).context("Consul has no port for HTTP")?;
+        let identity = identity(&documents, &service.working_dir);
+        tls::only_to_own_host(identity.clone());
         let consul = client(api, Target::Owner, HeaderValue::from_static(""));
-        let losses = documents.iter().flat_map(settings::forecast).filter_map(Item::loss).collect();
+        let items = documents.iter().flat_map(settings::forecast);
+        let losses = items.chain(surroundings::forecast(&process, &documents).await?).filter_map(Item::loss).collect();
         let mut draft = Draft {
             documents: &documents,
             working_dir: &service.working_dir,
@@ -93,7 +99,7 @@ impl Setup {
         if let Some(token) = &default {
             draft.add(DEFAULT_TOKEN, json::text(token, "SecretID"), Readers::Konsul);
         }
-        let watches = draft.watches(http_port(&ports).at(Target::Owner));
+        let watches = draft.watches(http_port(&ports).at(Target::Owner), &surroundings::variables(&process)?);
         let of_dns = match text("acl.tokens.dns") {
             Some(secret) => Some(client(api, Target::Owner, secret.parse()?).get::<Value>("/v1/acl/token/self").await?),
             None => default,
@@ -103,7 +109,8 @@ impl Setup {
         let mut checksum = Checksum::default();
         files.iter().try_for_each(|file| checksum.write_all(&file.content))?;
         let checksum = checksum.into_hex();
-        let installation = Installation { name, is_server, service, ports, api, watches, dns_token, losses, checksum };
+        let installation =
+            Installation { name, is_server, service, ports, api, identity, watches, dns_token, losses, checksum };
         Ok(Self { installation, files })
     }
 }
@@ -139,9 +146,29 @@ fn configured_port(documents: &[Document], name: &str, default: Option<u16>) -> 
     configuration::text(documents, &format!("ports.{name}")).map_or(default, |(port, _)| port.parse().ok())
 }
 
-fn ports(protocol: Protocol, documents: &[Document], listeners: &BTreeSet<SocketAddr>) -> Vec<Port> {
-    let port = configured_port(documents, protocol.name(), protocol.default_port());
-    listeners.iter().filter(|it| Some(it.port()) == port).map(|address| Port { protocol, address: *address }).collect()
+fn ports(documents: &[Document], listeners: &BTreeSet<SocketAddr>) -> Vec<Port> {
+    let of = |protocol: Protocol| {
+        let port = configured_port(documents, protocol.name(), protocol.default_port());
+        listeners.iter().filter(move |it| Some(it.port()) == port).map(move |it| Port { protocol, address: *it })
+    };
+    Protocol::ALL.into_iter().flat_map(of).collect()
+}
+
+fn api(ports: &[Port]) -> Option<Port> {
+    ports.iter().copied().find(|port| port.protocol != Protocol::Dns)
+}
+
+/// Returns the agent's own certificate, which it also accepts from a client.
+fn identity(documents: &[Document], working_dir: &Path) -> Option<Identity> {
+    let path = |name| of_tls(documents, name).map(|(path, _)| working_dir.join(path));
+    Some(Identity { cert: path("cert_file")?, key: path("key_file")? })
+}
+
+/// Returns the address of this agent. Only root and its own user can find it.
+pub(crate) fn find_api(process: &Process, documents: &[Document]) -> Option<Server> {
+    let api = api(&ports(documents, &process.listeners().ok()?))?;
+    tls::only_to_own_host(identity(documents, &process.dir.join("cwd")));
+    Some(api.server(Target::Owner))
 }
 
 /// Returns the address on which a server listens for the others, and the one that they connect to.
@@ -227,7 +254,7 @@ impl Draft<'_> {
     }
 
     /// Adds the settings of a unit for each watch, whose handler runs as the user of Consul. Returns the names of the units.
-    fn watches(&mut self, http: SocketAddr) -> Vec<String> {
+    fn watches(&mut self, http: SocketAddr, variables: &Variables) -> Vec<String> {
         let (uid, gid) = self.owner;
         let mut units = Vec::new();
         for watch in configuration::values(self.documents, "watches").into_iter().flat_map(|(it, _)| it.objects()) {
@@ -239,7 +266,8 @@ impl Draft<'_> {
                 arguments.push(path);
             }
             let token = hcl::scalar(watch, "token").unwrap_or_default();
-            let environment = format!("KONSUL_HTTP_ADDR=http://{http}\nKONSUL_HTTP_TOKEN={token}\n");
+            let own = format!("KONSUL_HTTP_ADDR=http://{http}\nKONSUL_HTTP_TOKEN={token}\n");
+            let environment = surroundings::environment_file(variables) + &own;
             self.add(format!("/etc/konsul/watch-{name}.conf"), environment, Readers::Root);
             let words = ["/usr/bin/konsulctl", "watch"].into_iter().chain(arguments.iter().map(String::as_str));
             let line = system::command_line(words);

@@ -9,8 +9,11 @@ use super::{
     system::{self, Readers, command_line, own, remove, save, systemctl},
 };
 use crate::server::ADMIN_SOCKET;
-use anyhow::Context as _;
-use std::{fs, path::PathBuf};
+use anyhow::{Context as _, ensure};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 /// While this file exists, systemd does not start Consul. It contains the number of the attempt that created it.
 const BLOCK: &str = "consul-is-replaced";
@@ -31,7 +34,7 @@ pub(crate) fn blocked_by() -> anyhow::Result<Option<u64>> {
     attempt.transpose().with_context(|| format!("read {}", path.display()))
 }
 
-pub(super) fn is_konsul_aside() -> bool {
+pub(crate) fn is_konsul_aside() -> bool {
     drop_in("konsul.service", KONSUL_ASIDE).exists()
 }
 
@@ -118,7 +121,8 @@ impl Installation {
         // After another signal Consul would leave its cluster, which deregisters its services and releases their locks. This fails if
         // it does not run.
         systemctl(&["kill", "--signal=KILL", unit]).await.ok();
-        systemctl(&["stop", unit]).await?;
+        // Applications with `Requires=` keep running. They also start later, because a unit whose condition fails counts as started.
+        systemctl(&["stop", "--job-mode=ignore-requirements", unit]).await?;
         if self.is_consul_aside() {
             remove(&self.aside_drop_in())?;
             systemctl(&["daemon-reload"]).await?;
@@ -128,6 +132,8 @@ impl Installation {
 
     /// Starts the ended Consul on ports that clients do not know.
     pub(super) async fn start_consul_aside(&self) -> anyhow::Result<()> {
+        let binary = &self.service.binary;
+        ensure!(Path::new(binary).exists(), "{binary} no longer exists; install Consul again");
         let mut protocols: Vec<Protocol> = self.protocols().collect();
         protocols.extend(Some(self.api.protocol).filter(|it| !protocols.contains(it)));
         let flags: Vec<String> =
@@ -135,7 +141,7 @@ impl Installation {
         let words = self.service.arguments.iter().chain(&flags).map(String::as_str);
         // By default, an election takes five times as long.
         let words = words.chain(["-hcl=performance { raft_multiplier = 1 }"]);
-        let line = command_line([self.service.binary.as_str(), "agent"].into_iter().chain(words));
+        let line = command_line([binary.as_str(), "agent"].into_iter().chain(words));
         let text = format!(
             "{NOTE}[Unit]\nConditionPathExists=\n[Service]\nType=exec\nRestart=no\nExecStart=\nExecStart={line}\n"
         );

@@ -1,0 +1,76 @@
+//! Replaces the management token of the move if it was deleted after the switch.
+//!
+//! Consul still knows only its old tokens, and none of them may become valid in Konsul again. So Konsul creates a new token, and the
+//! operator's token serves once, to create the same one in Consul.
+
+use crate::{
+    client::{ApiRequest, Client},
+    cmd::{
+        migrate::{
+            host::system::{self, Readers},
+            record::State,
+        },
+        transfer::MANAGEMENT_POLICY,
+    },
+    json::text,
+};
+use anyhow::{Context as _, bail};
+use hyper::header::HeaderValue;
+use serde_json::{Value, json};
+use std::{fs, time::Duration};
+use tokio::time::{Instant, sleep};
+
+/// The file in which the command leaves the operator's token for the service of this host.
+const OFFERED: &str = "consul.token";
+const ABOUT: &str = "For `konsulctl migrate`";
+/// After a start, Consul has only its legacy access control until it has seen all servers. It looks at least every 30 s.
+const START: Duration = Duration::from_secs(60);
+const RETRY: Duration = Duration::from_millis(100);
+
+fn management() -> Value {
+    json!({ "Description": ABOUT, "Policies": [{ "ID": MANAGEMENT_POLICY }] })
+}
+
+/// Creates the new token in Konsul, unless an earlier command has, and stores the operator's token for the next attempt.
+pub(crate) async fn offer(secret: &HeaderValue, state: &mut State, konsul: &Client) -> anyhow::Result<()> {
+    let tokens: Vec<Value> = konsul.get("/v1/acl/tokens").await?;
+    let token = match tokens.into_iter().find(|token| token["Description"] == ABOUT) {
+        Some(token) => token,
+        None => konsul.json(&ApiRequest::put("/v1/acl/token").json(&management())?).await?,
+    };
+    state.accessor = Some(text(&token, "AccessorID").to_owned());
+    system::save(&system::own(OFFERED), secret, Readers::Root)
+}
+
+/// Returns the operator's token, if there is one, and removes its file.
+pub(super) fn take_offered() -> anyhow::Result<Option<HeaderValue>> {
+    let path = system::own(OFFERED);
+    let secret = path.exists().then(|| fs::read(&path)).transpose().context("read the token of Consul")?;
+    system::remove(&path)?;
+    Ok(secret.map(HeaderValue::try_from).transpose()?)
+}
+
+/// Makes sure that Consul knows the token of the move, which this client sends.
+pub(super) async fn introduce(
+    secret: &HeaderValue,
+    offered: Option<HeaderValue>,
+    state: &State,
+    consul: &Client,
+) -> anyhow::Result<()> {
+    let end = Instant::now() + START;
+    loop {
+        match consul.get::<Value>("/v1/acl/token/self").await {
+            Err(error) if error.status() == Some(403) => break,
+            Err(error) if error.status() == Some(500) && Instant::now() < end => sleep(RETRY).await,
+            known => return Ok(known.map(drop)?),
+        }
+    }
+    let advice = "name a management token that Consul had at the switch with --token-file";
+    let Some(offered) = offered else { bail!("Consul does not know the token of the move; {advice}") };
+    let mut token = management();
+    (token["AccessorID"], token["SecretID"]) = (json!(state.accessor), secret.to_str()?.into());
+    match consul.again().by(Some(offered)).json::<Value>(&ApiRequest::put("/v1/acl/token").json(&token)?).await {
+        Err(error) if error.status() == Some(403) => bail!("Consul refuses the token of --token-file; {advice}"),
+        created => Ok(created.map(drop)?),
+    }
+}

@@ -1,0 +1,79 @@
+//! What Consul's unit adds to its configuration: variables for its child processes, and other units that depend on it.
+
+use super::system;
+use crate::cmd::{
+    migrate::consul::{
+        configuration::{self, Document},
+        process::Process,
+    },
+    transfer::{Forecast, Item},
+};
+use anyhow::Context as _;
+use std::{collections::BTreeMap, fs};
+
+/// The variables that systemd or a shell sets for each process, and the beginnings of further ones.
+const USUAL: &str = "_ HOME INVOCATION_ID JOURNAL_STREAM LANG LANGUAGE LOGNAME MAINPID NOTIFY_SOCKET OLDPWD PWD SHELL SHLVL \
+                     TERM USER CACHE_DIRECTORY CONFIGURATION_DIRECTORY CREDENTIALS_DIRECTORY LOGS_DIRECTORY \
+                     RUNTIME_DIRECTORY STATE_DIRECTORY";
+const USUAL_PREFIXES: [&str; 5] = ["LC_", "LISTEN_", "MEMORY_PRESSURE_", "SYSTEMD_", "WATCHDOG_"];
+const USUAL_PATH: [&str; 7] =
+    ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin", "/snap/bin"];
+
+pub(super) type Variables = BTreeMap<String, String>;
+
+/// Returns the variables that the operator has given to Consul.
+pub(super) fn variables(process: &Process) -> anyhow::Result<Variables> {
+    Ok(own(&String::from_utf8_lossy(&fs::read(process.dir.join("environ")).context("read the environment of Consul")?)))
+}
+
+fn own(environment: &str) -> Variables {
+    let is_usual = |name: &str, value: &str| {
+        USUAL.split(' ').any(|usual| usual == name)
+            || USUAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+            || (name == "PATH" && value.split(':').all(|dir| USUAL_PATH.contains(&dir)))
+    };
+    let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    let pairs = environment.split('\0').filter_map(|pair| pair.split_once('='));
+    pairs.filter(|(name, value)| is_name(name) && !is_usual(name, value)).map(|(a, b)| (a.into(), b.into())).collect()
+}
+
+/// Returns the variables as the content of an `EnvironmentFile=`.
+pub(super) fn environment_file(variables: &Variables) -> String {
+    let escaped =
+        |value: &str| ['\\', '"', '$', '`'].iter().fold(value.to_owned(), |it, c| it.replace(*c, &format!("\\{c}")));
+    variables.iter().map(|(name, value)| format!("{name}=\"{}\"\n", escaped(value))).collect()
+}
+
+/// Returns the verdicts. An agent outside of systemd has none.
+pub(crate) async fn forecast(process: &Process, documents: &[Document]) -> anyhow::Result<Vec<Forecast>> {
+    let Some(unit) = process.unit() else { return Ok(Vec::new()) };
+    let is_on = |name| configuration::text(documents, name).is_some_and(|(value, _)| value == "true");
+    let has_scripts = is_on("enable_script_checks") || is_on("enable_local_script_checks");
+    let verdict = |name: String| {
+        let what = format!("the variable {name} of {unit}");
+        if has_scripts {
+            Item::stays_behind(what, "watches get it, but script checks do not")
+        } else {
+            Item::comes_along(what, "for watches")
+        }
+    };
+    let mut items: Vec<Forecast> = variables(process)?.into_keys().map(verdict).collect();
+    for (property, setting) in [("BoundBy", "BindsTo"), ("RequisiteOf", "Requisite")] {
+        let others = system::run("systemctl", &["show", "--value", "--property", property, &unit]).await?;
+        let why = "that unit cannot run without Consul; use Wants=konsul.service";
+        items.extend(others.split_whitespace().map(|it| Item::stays_behind(format!("{setting}={unit} of {it}"), why)));
+    }
+    Ok(items)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_variables_of_the_operator_are_written() {
+        let usual = "PATH=/usr/bin:/bin\0USER=consul\0SYSTEMD_EXEC_PID=7\0a\nb=c\0";
+        assert_eq!(environment_file(&own(&format!("{usual}SITE=a=\"$b\"\0"))), "SITE=\"a=\\\"\\$b\\\"\"\n");
+        assert_eq!(environment_file(&own("PATH=/opt/bin:/bin\0")), "PATH=\"/opt/bin:/bin\"\n");
+    }
+}
