@@ -1,6 +1,6 @@
 //! Gives the services, checks and watches in Consul's configuration a verdict, and converts those that come along.
 
-use super::configuration::{Document, values};
+use super::configuration::{Document, text, values};
 use crate::{
     cmd::transfer::{Forecast, Item},
     duration,
@@ -44,11 +44,19 @@ fn is_in_container(check: &Members) -> bool {
     check.iter().any(|(member, value)| is_one_of("dockercontainerid", member) && !is_empty(value))
 }
 
+fn blocks<'d>(documents: &'d [Document], names: [&str; 2]) -> Vec<&'d Members> {
+    names.into_iter().flat_map(|name| values(documents, name)).flat_map(|(value, _)| value.objects()).collect()
+}
+
+/// Returns the ids of the services, each with the token with which the agent registers it; empty: the default token.
+pub(crate) fn tokens(documents: &[Document]) -> Vec<(&str, &str)> {
+    let usual = text(documents, "acl.tokens.config_file_service_registration").map(|(token, _)| token);
+    let services = blocks(documents, ["service", "services"]).into_iter();
+    services.map(|service| (name(service), scalar(service, "token").or(usual).unwrap_or_default())).collect()
+}
+
 /// Returns the services and checks that come along, as the content of a file for Konsul. It needs no tokens.
 pub(crate) fn file(documents: &[Document]) -> Json {
-    let blocks = |names: [&str; 2]| -> Vec<&Members> {
-        names.into_iter().flat_map(|name| values(documents, name)).flat_map(|(value, _)| value.objects()).collect()
-    };
     let converted = |members: &Members, known: &str| -> Json {
         let kept = members.iter().filter(|(name, value)| is_one_of(known, name) && !is_empty(value));
         let kept = kept.filter(|(name, _)| !is_one_of("token", name));
@@ -64,8 +72,8 @@ pub(crate) fn file(documents: &[Document]) -> Json {
         service["checks"] = checks(own("check").chain(own("checks")).flat_map(|(_, value)| value.objects()).collect());
         service
     };
-    let services = blocks(["services", "service"]).into_iter().filter(|members| !is_of_mesh(members));
-    json!({ "services": services.map(service).collect::<Json>(), "checks": checks(blocks(["checks", "check"])) })
+    let services = blocks(documents, ["services", "service"]).into_iter().filter(|members| !is_of_mesh(members));
+    json!({ "services": services.map(service).collect::<Json>(), "checks": checks(blocks(documents, ["checks", "check"])) })
 }
 
 pub(super) fn service(members: &Members) -> Vec<Forecast> {

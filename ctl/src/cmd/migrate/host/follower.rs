@@ -3,9 +3,10 @@
 //! The host never decides by itself. If it cannot read the state, it stays as it is, so both systems never serve at the same time.
 
 use super::{
+    forgotten,
     installation::{Installation, Raft},
     ports::Target,
-    registrations::{self, Copier},
+    registrations::Copier,
     relay::Relay,
     setup::Setup,
     system::{self, Readers},
@@ -32,8 +33,9 @@ const SETTLE: Duration = Duration::from_secs(2);
 const TURN: Duration = Duration::from_secs(15);
 /// While this file exists, clients register in Konsul, and Consul's data directory is outdated.
 const HANDED_OVER: &str = "registrations-are-in-konsul";
-/// While this file exists, Consul has come back, but may lack tags and the state of TTL checks.
-const RETURNED: &str = "consul-has-returned";
+/// While these files exist, a restarted Consul may lack the state of TTL checks, and tags.
+const LACKS_REPORTS: &str = "consul-lacks-reports";
+const LACKS_TAGS: &str = "consul-lacks-tags";
 
 /// The condition of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -255,8 +257,9 @@ impl Follower<'_> {
             host.end_consul(state.attempt).await?;
             self.relay.close().await;
             self.relay.drained().await;
+            system::save(&system::own(LACKS_REPORTS), "", Readers::Root)?;
             if system::own(HANDED_OVER).exists() {
-                system::save(&system::own(RETURNED), "", Readers::Root)?;
+                system::save(&system::own(LACKS_TAGS), "", Readers::Root)?;
             }
             system::remove(&system::own(HANDED_OVER))?;
             Installation::unblock_consul()?;
@@ -287,10 +290,7 @@ impl Follower<'_> {
         if !was_done && !self.host.has_leader(Target::Owner).await {
             return Ok(false);
         }
-        if system::own(RETURNED).exists() {
-            registrations::repeat(self.host, self.konsul, &self.consul(Target::Owner, state).await?).await?;
-            system::remove(&system::own(RETURNED))?;
-        }
+        self.repeat_forgotten(state).await?;
         if !was_done && state.step == Step::Copying {
             ensure!(
                 Setup::derive().await?.installation == *self.host,
@@ -300,6 +300,20 @@ impl Follower<'_> {
         self.copier.copy_files(self.host, self.konsul).await?;
         self.copy_to_konsul().await?;
         Ok(true)
+    }
+
+    /// Consul refuses all tokens for a moment after its start. One that is gone for good is reported for a while, and then given up.
+    async fn repeat_forgotten(&self, state: &State) -> anyhow::Result<()> {
+        let (reports, tags) = (system::own(LACKS_REPORTS), system::own(LACKS_TAGS));
+        let is_due = self.since.elapsed() < IDLE;
+        if reports.exists() && is_due {
+            forgotten::repeat_reports(self.host).await?;
+        }
+        system::remove(&reports)?;
+        if tags.exists() && is_due {
+            forgotten::repeat_tags(self.konsul, &self.consul(Target::Owner, state).await?).await?;
+        }
+        system::remove(&tags)
     }
 
     async fn copy_to_konsul(&mut self) -> anyhow::Result<()> {

@@ -1,6 +1,7 @@
 //! The part of the move that each host carries out for itself.
 
 mod follower;
+mod forgotten;
 mod installation;
 mod konsul_toml;
 mod ports;

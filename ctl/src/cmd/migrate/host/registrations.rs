@@ -34,11 +34,11 @@ const NOT_OF_CHECK: [&str; 7] = ["CheckID", "Name", "Status", "Notes", "ProxyHTT
 
 /// The registrations of one agent, in the form of requests to another one.
 #[derive(Debug, Default)]
-struct Registrations {
-    services: BTreeMap<String, Value>,
+pub(super) struct Registrations {
+    pub(super) services: BTreeMap<String, Value>,
     checks: BTreeMap<String, Value>,
     /// The last report of each TTL check.
-    reports: BTreeMap<String, Value>,
+    pub(super) reports: BTreeMap<String, Value>,
     /// The reasons, by the id of the service; empty: the host.
     maintenance: BTreeMap<String, String>,
 }
@@ -54,7 +54,7 @@ pub(super) struct Copier {
 
 impl Registrations {
     /// Converts rows in the form of Consul's files. Konsul returns the same form.
-    fn of<'v>(services: impl Iterator<Item = &'v Value>, checks: impl Iterator<Item = &'v Value>) -> Self {
+    pub(super) fn of<'v>(services: impl Iterator<Item = &'v Value>, checks: impl Iterator<Item = &'v Value>) -> Self {
         let mut all = Self::default();
         for service in services.map(|row| &row["Service"]) {
             let mut body = only(service, &OF_SERVICE);
@@ -81,7 +81,7 @@ impl Registrations {
     }
 
     /// Reads what clients have registered through Consul's API.
-    fn of_consul(data_dir: &Path) -> anyhow::Result<Self> {
+    pub(super) fn of_consul(data_dir: &Path) -> anyhow::Result<Self> {
         let mut all = Self::of(rows(&data_dir.join("services"))?.iter(), rows(&data_dir.join("checks"))?.iter());
         for mut state in rows(&data_dir.join("checks/state"))? {
             if state["Expires"].as_u64().is_some_and(|end| end < now_ms() / 1000) {
@@ -149,7 +149,7 @@ fn in_files(installation: &Installation) -> anyhow::Result<Value> {
     Ok(definitions::file(&documents))
 }
 
-async fn of_konsul(konsul: &Client) -> anyhow::Result<Value> {
+pub(super) async fn of_konsul(konsul: &Client) -> anyhow::Result<Value> {
     Ok(konsul.get("/v1/internal/migration/definitions").await?)
 }
 
@@ -158,27 +158,8 @@ fn is_ttl(row: &&Value) -> bool {
 }
 
 /// Returns whether clients may have changed the tags of this service in the catalog.
-fn has_own_tags(row: &&Value) -> bool {
+pub(super) fn has_own_tags(row: &&Value) -> bool {
     row["Service"]["EnableTagOverride"] == true
-}
-
-/// Repeats what Consul forgets when it restarts. It does not load the last reports for the TTL checks of the services in its files. And
-/// it takes changed tags from any server, which may still be replaying its log.
-pub(super) async fn repeat(installation: &Installation, konsul: &Client, consul: &Client) -> anyhow::Result<()> {
-    let (rows, services) = (of_konsul(konsul).await?, consul.get::<Value>("/v1/agent/services").await?);
-    for (id, body) in Registrations::of(elements(&rows, "Services").iter().filter(has_own_tags), [].iter()).services {
-        if services[&id].is_object() {
-            consul.ask(&ApiRequest::put("/v1/agent/service/register").json(&body)?).await?.bytes().await?;
-        }
-    }
-    let checks: Value = consul.get("/v1/agent/checks").await?;
-    for (id, state) in Registrations::of_consul(&installation.service.data_dir)?.reports {
-        if checks[&id]["Type"] == "ttl" && checks[&id]["Status"] != state["Status"] {
-            let request = ApiRequest::put(ApiPath::below("/v1/agent/check/update/", &id));
-            consul.ask(&request.json(&only(&state, &["Status", "Output"]))?).await?.bytes().await?;
-        }
-    }
-    Ok(())
 }
 
 impl Copier {
