@@ -23,8 +23,8 @@ use tokio::time::{Instant, sleep};
 /// The file in which the command leaves the operator's token for the service of this host.
 const OFFERED: &str = "consul.token";
 const ABOUT: &str = "For `konsulctl migrate`";
-/// After a start, Consul has only its legacy access control until it has seen all servers. It looks at least every 30 s.
-const START: Duration = Duration::from_secs(60);
+/// A server of Consul may be replaying its log, and remembers for 30 s that a token was unknown.
+const CATCH_UP: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_millis(100);
 
 fn management() -> Value {
@@ -57,14 +57,26 @@ pub(super) async fn introduce(
     state: &State,
     consul: &Client,
 ) -> anyhow::Result<()> {
-    let end = Instant::now() + START;
+    match consul.get::<Value>("/v1/acl/token/self").await {
+        Err(error) if error.status() == Some(403) => create(secret, offered, state, consul).await?,
+        known => drop(known?),
+    }
+    // The leader has answered so far. This request is judged by the server of this host.
+    let end = Instant::now() + CATCH_UP;
     loop {
-        match consul.get::<Value>("/v1/acl/token/self").await {
-            Err(error) if error.status() == Some(403) => break,
-            Err(error) if error.status() == Some(500) && Instant::now() < end => sleep(RETRY).await,
-            known => return Ok(known.map(drop)?),
+        match consul.get::<Value>("/v1/agent/members").await {
+            Err(error) if error.status() == Some(403) && Instant::now() < end => sleep(RETRY).await,
+            accepted => return Ok(accepted.map(drop)?),
         }
     }
+}
+
+async fn create(
+    secret: &HeaderValue,
+    offered: Option<HeaderValue>,
+    state: &State,
+    consul: &Client,
+) -> anyhow::Result<()> {
     let advice = "name a management token that Consul had at the switch with --token-file";
     let Some(offered) = offered else { bail!("Consul does not know the token of the move; {advice}") };
     let mut token = management();

@@ -185,14 +185,16 @@ impl Follower<'_> {
         Ok(match posture {
             Posture::Consul => self.restore_consul(state).await? && self.keep_up(state, was_done).await?,
             Posture::Frozen | Posture::Holding => true,
-            Posture::FrozenAside => host.has_leader(Target::ConsulAside).await,
+            Posture::FrozenAside => host.has_started(Target::ConsulAside).await,
             Posture::Konsul => {
                 let settle = if host.is_server { 2 * SETTLE } else { SETTLE };
                 !is_konsul_aside() || (self.since.elapsed() > settle && self.move_konsul(false).await?)
             }
             Posture::Returning => {
                 let is_aside = is_konsul_aside() || self.move_konsul(true).await?;
-                is_aside && self.pass(Target::KonsulAside).map(|()| true)? && host.has_leader(Target::ConsulAside).await
+                is_aside
+                    && self.pass(Target::KonsulAside).map(|()| true)?
+                    && host.has_started(Target::ConsulAside).await
             }
         })
     }
@@ -287,7 +289,7 @@ impl Follower<'_> {
         if state.step.is_of_attempt() && state.step != Step::Copying {
             return Ok(true);
         }
-        if !was_done && !self.host.has_leader(Target::Owner).await {
+        if !was_done && !self.host.has_started(Target::Owner).await {
             return Ok(false);
         }
         self.repeat_forgotten(state).await?;

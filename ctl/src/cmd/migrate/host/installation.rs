@@ -137,10 +137,15 @@ impl Installation {
         client(http_port(&self.ports), target, token)
     }
 
-    /// Returns whether Consul responds on this host, and knows a leader.
-    pub(crate) async fn has_leader(&self, target: Target) -> bool {
+    /// Returns whether Consul has started on this host. It knows a leader before its access control works.
+    pub(crate) async fn has_started(&self, target: Target) -> bool {
         let consul = self.consul(target, HeaderValue::from_static(""));
         let consul = consul.with(consul.servers().to_vec(), Duration::from_secs(1));
-        consul.get::<String>("/v1/status/leader").await.is_ok_and(|leader| !leader.is_empty())
+        let has_leader = consul.get::<String>("/v1/status/leader").await.is_ok_and(|leader| !leader.is_empty());
+        let knows_tokens = async {
+            let own = consul.get::<Value>("/v1/acl/token/self").await;
+            own.err().is_none_or(|error| matches!(error.status(), Some(401 | 403)))
+        };
+        has_leader && knows_tokens.await
     }
 }
