@@ -90,7 +90,7 @@ function signInForm(view) {
   const user = h('input', { name: 'user', autocomplete: 'username', value: 'konsul', hidden: true });
   return [
     title('Sign in'),
-    h('p', {}, 'Without a token you have only the permissions of the anonymous token.'),
+    h('p', {}, 'Without a token you have the anonymous permissions.'),
     h(
       'form',
       { onsubmit },

@@ -84,7 +84,7 @@ function open() {
     h('a', { href: to ? address(to) : '#/', 'aria-current': to === family && 'page' }, text);
   update(find('nav'), MENU.map(item));
 
-  // The old view fades if the new one takes long, as during an election.
+  // The old view fades if the new one is slow.
   find('main').ariaBusy = 'true';
   let isDrawn = false;
   /** @type {View} */

@@ -33,7 +33,6 @@ export function backups(view) {
           !!on_shelf && on_shelf.index !== saved?.index && ['Last in the backup destination', described(on_shelf)],
           ['Last restore test', described(verified)],
         ),
-        h('p.quiet.below', {}, 'These are the times of the last success.'),
         problems.length > 0 && problemTable('Problems of backups', problems),
         h('h2', {}, 'Back up now'),
         h('p', {}, 'On a server, this saves a backup and restores it as a test:'),

@@ -43,11 +43,7 @@ export function checkTable(checks) {
   return table('Checks', [['State', 'narrow'], ['Check']], [...checks].sort((a, b) => rank(a) - rank(b)).map(row));
 }
 
-/**
- * Such a member is only a warning for the cluster.
- *
- * @param {Problem} problem
- */
+/** @param {Problem} problem */
 const isDown = ({ kind, text }) => kind === 'member' && text.endsWith(' does not answer');
 
 /** @param {View} view */

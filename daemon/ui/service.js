@@ -12,10 +12,10 @@ const ROWS_MAX = 500;
 const idOf = ({ Node, Service }) => `${Node.Node} ${Service.ID}`;
 
 /** @param {Check} check */
-const isMaintenance = ({ CheckID }) => /^_(node|service)_maintenance/.test(CheckID);
-
-/** @param {Check} check */
-const verb = ({ Status }) => (Status === 'critical' ? 'fails' : 'warns');
+const reason = ({ CheckID, Name, Status, Notes, Output }) =>
+  /^_(node|service)_maintenance/.test(CheckID)
+    ? h('p', {}, h('strong', {}, 'In maintenance.'), ` ${Notes}`)
+    : h('p', {}, h('strong', {}, `${Name} ${Status === 'critical' ? 'fails' : 'warns'}.`), ` ${Output}`);
 
 /**
  * @param {View} view
@@ -28,7 +28,6 @@ export function service(view, name) {
   /** @type {Instance[]} */
   let instances = [];
   let mayRemove = false;
-  /** Whether instances may be hidden from the visitor. */
   let isFiltered = false;
 
   /** @param {Instance} instance */
@@ -65,14 +64,6 @@ export function service(view, name) {
     const isOut = isLeftOut(instance);
     const failing = Checks.filter((check) => check.Status !== 'passing');
     const passing = Checks.length - failing.length;
-    const reasons = failing.map((check) =>
-      h(
-        'p',
-        {},
-        h('strong', {}, isMaintenance(check) ? 'In maintenance.' : `${check.Name} ${verb(check)}.`),
-        ` ${isMaintenance(check) ? check.Notes : check.Output}`,
-      ),
-    );
     const rest = passing ? `${plural(passing, 'check')} ${passing === 1 ? 'passes' : 'pass'}` : 'No check passes';
     const tags = Service.Tags?.length ? `. Tags: ${Service.Tags.join(', ')}` : '';
     return {
@@ -82,7 +73,7 @@ export function service(view, name) {
         [
           h('a', { href: instanceAddress(instance) }, `${Service.ID} on ${Node.Node}`),
           ` ${endpoint(instance)}`,
-          ...reasons,
+          ...failing.map(reason),
           h('span.said', {}, Checks.length ? rest : 'It has no check', tags),
           isOut && mayRemove && removal(instance),
         ],
@@ -93,7 +84,7 @@ export function service(view, name) {
   function draw() {
     const path = h('p.path', {}, link('services', '', 'Services'));
     if (instances.length === 0) {
-      const why = h('p', {}, 'You see an instance only with the permissions service:read and node:read.');
+      const why = h('p', {}, 'This needs service:read and node:read.');
       view.show(path, title(isFiltered ? `You may not see ${name}` : `${name} is not registered`), isFiltered && why);
       return;
     }

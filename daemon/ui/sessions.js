@@ -10,8 +10,6 @@ import { duration } from './time.js';
 const LOCKS_MAX = 100;
 /** The list names this many; the view of one session and the confirmation name all. */
 const NAMED_MAX = 5;
-/** The name of a key that the visitor may not read. */
-const HIDDEN = '<hidden>';
 
 /** @param {SessionRow} session */
 const nameOf = ({ name, id }) => name || id;
@@ -97,7 +95,7 @@ export function sessions(view, only) {
       cells: [
         [link('sessions', id, nameOf(session)), ' on ', link('hosts', node), h('span.said', {}, lifetime(session))],
         [
-          named.map(({ key }) => h('div.mono', {}, key === HIDDEN ? key : link('keys', key))),
+          named.map(({ key }) => h('div.mono', {}, key === '<hidden>' ? key : link('keys', key))),
           (isCut || locks.length === 0) && h('span.said', {}, `It holds ${isCut ? lockCount(session) : 'no lock'}.`),
           isAsked ? question(session) : writable.includes(node) && h('div.actions', {}, writes('End…', askFor(id))),
         ],
