@@ -96,11 +96,7 @@ function shown({ headline, count, planned = [], hidden = [], unknown = [], clust
           [['Key'], ['Change', 'narrow'], ['By', 'wide'], ['When', 'narrow']],
           changes.map(changed),
         )
-      : h(
-          'p.quiet',
-          {},
-          session.token || hidden.length ? 'No key that you may read has changed.' : 'No change of a key is known.',
-        ),
+      : h('p.quiet', {}, 'No change of a key that you may read is known.'),
     h('p.below', {}, link('changes', '', 'All changes')),
   ];
 }

@@ -84,8 +84,8 @@ export function service(view, name) {
   function draw() {
     const path = h('p.path', {}, link('services', '', 'Services'));
     if (instances.length === 0) {
-      const why = h('p', {}, 'This needs service:read and node:read.');
-      view.show(path, title(isFiltered ? `You may not see ${name}` : `${name} is not registered`), isFiltered && why);
+      const why = h('p', {}, 'You see a service only with service:read and node:read.');
+      view.show(path, title(isFiltered ? `You may not see ${name}` : `${name} is not registered`), why);
       return;
     }
     const inUse = instances.filter((instance) => !isLeftOut(instance)).length;
@@ -108,7 +108,7 @@ export function service(view, name) {
     () => keyPath('health/service', name),
     async (/** @type {Instance[]} */ data, filtered) => {
       mayRemove = await may('service', 'write', name);
-      isFiltered = filtered || !(await may('service', 'read', name)) || !(await may('node', 'read'));
+      isFiltered = filtered || !(await may('node', 'read'));
       instances = order([...data].sort((a, b) => Number(isLeftOut(b)) - Number(isLeftOut(a))));
       draw();
     },
