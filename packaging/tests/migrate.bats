@@ -291,6 +291,9 @@ recovers() {
 
 is_over() { migration state '.step == "prepared" and .failure' "${1:-1}"; }
 
+# When all servers of Consul restart, its leader responds with old data until it has replayed its log.
+AFTER_RESTART='fencing|index|quiet|session'
+
 @test "if the switch is killed at a step, Consul serves all hosts again" {
   for step in ending_servers ending_clients ending_leader; do
     switch_until "$step"
@@ -300,7 +303,7 @@ is_over() { migration state '.step == "prepared" and .failure' "${1:-1}"; }
     signal KILL "$paused"
     recovers consul "killed at $step" 1 2 3 4 5
   done
-  clients_are_whole 'fencing|quiet|session'
+  clients_are_whole "$AFTER_RESTART"
 }
 
 @test "if a host loses power at a step, Consul serves the others again, and that host when it returns" {
@@ -319,7 +322,7 @@ is_over() { migration state '.step == "prepared" and .failure' "${1:-1}"; }
     host_boot "$lost"
     wait_until "Consul serves all hosts" 60 serves consul 1 2 3 4 5
   done
-  clients_are_whole 'fencing|quiet|session'
+  clients_are_whole "$AFTER_RESTART"
 }
 
 @test "the switch goes on if it is killed before Consul is touched, and hosts finish by themselves after its decision" {

@@ -133,6 +133,7 @@ has_archived() {
   page_begin secure-cluster
   typed 1 "acl enable --watch"
   wait_until "the application lacks a permission" 30 has_refusals
+  typed 1 --as-policy
   typed 1 "acl token create"
   grep --line-regexp '[0-9a-f-]\{36\}' "$TYPED" >"$HOSTS_DIR/token"
   mv "$HOSTS_DIR/token" "$HOSTS_DIR/application.token"

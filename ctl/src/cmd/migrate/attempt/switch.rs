@@ -82,7 +82,7 @@ pub(super) async fn run(mut conductor: Conductor<'_>) -> anyhow::Result<()> {
 
     let began = Instant::now();
     let frozen = freeze(&mut conductor, &consul).await?;
-    let before = settled(&frozen).await?;
+    let before = Raft::settled(&frozen).await?;
     let copied = timeout(limit, copy.pass(&frozen, before.last_index, &mut conductor)).await;
     copied.with_context(|| format!("the last copy took more than {limit:?}"))??;
     // A single server keeps its majority, so it may expire a session. No client can see that.
@@ -145,17 +145,4 @@ async fn freeze(conductor: &mut Conductor<'_>, consul: &Client) -> anyhow::Resul
     ensure!(is_same_term, "Consul has begun an election meanwhile; repeat the command");
     conductor.take(Step::EndingClients, STEP).await?;
     Ok(if has_one_server { host.consul(Target::ConsulAside, token) } else { host.consul(Target::Owner, token).stale() })
-}
-
-/// Waits until Consul has applied all that it has committed.
-async fn settled(consul: &Client) -> anyhow::Result<Raft> {
-    let end = Instant::now() + STEP;
-    loop {
-        let raft = Raft::of(consul).await?;
-        if raft.is_settled {
-            return Ok(raft);
-        }
-        ensure!(Instant::now() < end, "Consul does not apply its log");
-        sleep(LOOK).await;
-    }
 }

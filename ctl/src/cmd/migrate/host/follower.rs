@@ -13,9 +13,10 @@ use super::{
     units::{self, is_konsul_aside, may_restart_konsul},
 };
 use crate::{
-    client::Client,
+    client::{ApiRequest, Client},
     cmd::migrate::record::{self, Progress, Record, Report, State, Step},
     context::Context,
+    output::Output,
 };
 use anyhow::ensure;
 use hyper::header::HeaderValue;
@@ -75,6 +76,7 @@ fn posture(state: &State, name: &str, is_server: bool) -> Posture {
 struct Follower<'f> {
     host: &'f Installation,
     konsul: &'f Client,
+    output: Output,
     relay: Relay,
     copier: Copier,
     /// The posture that this process has entered last, in which attempt, and when.
@@ -84,10 +86,10 @@ struct Follower<'f> {
 }
 
 pub(crate) async fn follow(host: &Installation, context: &Context) -> anyhow::Result<Infallible> {
-    let konsul = &context.client;
+    let (konsul, output) = (&context.client, context.output);
     let report = Report { is_server: host.is_server, dns_token: host.dns_token.clone(), ..Report::default() };
     let (relay, copier) = (Relay::new()?, Copier::default());
-    let mut follower = Follower { host, konsul, relay, copier, entered: None, since: Instant::now(), report };
+    let mut follower = Follower { host, konsul, output, relay, copier, entered: None, since: Instant::now(), report };
     let (mut seen, mut wait, mut reported) = (0, WORKING, None);
     loop {
         host.resume(&mut follower.relay).await?;
@@ -103,8 +105,8 @@ pub(crate) async fn follow(host: &Installation, context: &Context) -> anyhow::Re
         let report = &follower.report;
         if reported.as_ref() != Some(report) && report.write(konsul).await.is_ok() {
             match &report.progress {
-                Progress::Failed(why) => context.output.warn(&format!("{}: {why}", state.step.in_words())),
-                Progress::Done => context.output.note(&format!("done on this host: {}", state.step.in_words())),
+                Progress::Failed(why) => output.warn(&format!("{}: {why}", state.step.in_words())),
+                Progress::Done => output.note(&format!("done on this host: {}", state.step.in_words())),
                 Progress::Working => {}
             }
             reported = Some(report.clone());
@@ -150,7 +152,13 @@ impl Follower<'_> {
             "the cluster was restored to a state before the switch; Consul stays off, because its data may be outdated"
         );
         match posture {
-            Posture::Consul if host.is_consul_aside() => self.pass(Target::ConsulAside)?,
+            Posture::Consul if host.is_consul_aside() => {
+                self.pass(Target::ConsulAside)?;
+                // Consul has to get its ports even without that.
+                if let Err(error) = self.snapshot_consul(state).await {
+                    self.output.warn(&format!("Consul restarts without a new snapshot: {error:#}"));
+                }
+            }
             Posture::Consul => {}
             Posture::Frozen | Posture::FrozenAside => {
                 if state.step == Step::EndingServers {
@@ -270,6 +278,18 @@ impl Follower<'_> {
         }
         host.complete_start_of_consul().await?;
         Ok(true)
+    }
+
+    /// A restarted server of Consul responds while it replays its log. Without a new snapshot, it would show the state before the switch,
+    /// and agents would write the tags of that time back.
+    async fn snapshot_consul(&self, state: &State) -> anyhow::Result<()> {
+        if self.host.is_server {
+            let consul = self.host.consul(Target::ConsulAside, state.token(self.konsul).await?).stale();
+            Raft::settled(&consul).await?;
+            // The server has stored it when the response begins.
+            consul.ask(&ApiRequest::get("/v1/snapshot").patient(IDLE)).await?;
+        }
+        Ok(())
     }
 
     /// Returns whether Consul may restart. Its running servers do so in the order of their names, and keep their majority.

@@ -34,7 +34,7 @@ pub(super) async fn repeat_reports(host: &Installation) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Consul takes the tags that clients have changed from any server. After `back`, that server may still be replaying its log.
+/// A restarted agent may report a check before it has read the catalog. That overwrites the tags that clients have changed there.
 pub(super) async fn repeat_tags(konsul: &Client, consul: &Client) -> anyhow::Result<()> {
     let (rows, services) = (of_konsul(konsul).await?, consul.get::<Value>("/v1/agent/services").await?);
     for (id, body) in Registrations::of(elements(&rows, "Services").iter().filter(has_own_tags), [].iter()).services {

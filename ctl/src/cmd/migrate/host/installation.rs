@@ -12,7 +12,7 @@ use crate::{
     server::{ADMIN_SOCKET, Server},
     tls::{self, Identity},
 };
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use hyper::header::HeaderValue;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -21,8 +21,12 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
+use tokio::time::{Instant, sleep};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for a server of Consul to apply its log.
+const APPLY: Duration = Duration::from_secs(15);
+const LOOK: Duration = Duration::from_millis(100);
 
 /// The service of Consul.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,7 +69,7 @@ pub(crate) struct Raft {
     pub(crate) last_index: u64,
     pub(crate) applied_index: u64,
     /// Whether all committed entries are applied.
-    pub(crate) is_settled: bool,
+    is_settled: bool,
 }
 
 impl Raft {
@@ -81,6 +85,19 @@ impl Raft {
             applied_index,
             is_settled: number("commit_index")? == applied_index && number("fsm_pending")? == 0,
         })
+    }
+
+    /// Waits until the server has applied all that it has committed.
+    pub(crate) async fn settled(server: &Client) -> anyhow::Result<Self> {
+        let end = Instant::now() + APPLY;
+        loop {
+            let raft = Self::of(server).await?;
+            if raft.is_settled {
+                return Ok(raft);
+            }
+            ensure!(Instant::now() < end, "Consul does not apply its log");
+            sleep(LOOK).await;
+        }
     }
 }
 
