@@ -68,7 +68,7 @@ has_progressed() { (($(grep --count --line-regexp "$1" "$CLIENTS/progress") > $2
 clients_are_whole() {
   local written name
   for name in lock/brief lock/lasting index; do
-    wait_until "the client of $name goes on" 60 has_progressed "$name" "$(grep --count --line-regexp "$name" "$CLIENTS/progress")"
+    wait_until "the client of $name goes on" 90 has_progressed "$name" "$(grep --count --line-regexp "$name" "$CLIENTS/progress")"
   done
   written=$(<"$CLIENTS/written")
   manage GET 'kv/app/?keys' | jq --raw-output '.[]' >"$BATS_TEST_TMPDIR/keys"
@@ -229,8 +229,10 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   wait_until "Consul serves" 30 serves consul 1 2 3 4 5
   print_pauses "the way back"
   [[ $(keys bulk && keys hour) == "$expected" ]]
-  # A placeholder keeps the lock of a session that Consul lacks.
-  manage GET kv/new-lock | jq --exit-status --arg id "$session" '.[0].Session | . and . != $id'
+  # A placeholder keeps the lock of a session that Consul lacks. It does not end with another host than the holder's.
+  placeholder=$(manage GET kv/new-lock | jq --exit-status --raw-output '.[0].Session')
+  [[ $placeholder != "$session" ]]
+  manage GET "session/info/$placeholder" | jq --exit-status '.[0] | .Node == "n4" and .LockDelay == 15e9 and .NodeChecks == []'
   wait_until "the services pass" 30 has_services web db worker batch cache ipp smtp
   [[ $(api 1 "$MOVER" GET acl/token/self) == *"ACL not found"* ]]
   on 4 systemctl is-active app.service

@@ -56,9 +56,9 @@ pub(crate) struct Switch {
     after_help = "Run it once, on any server. It starts Consul on other ports, copies keys, access control, services \
                   and queries to it, and gives it its ports. Konsul keeps running beside it, ready for another switch.\n\n\
                   Consul cannot receive sessions. Those that were created after the switch end, and their locks are free \
-                  after twice their TTL. All hosts of Konsul have to take part; first remove those that are off or have no \
-                  Consul. On a host that the switch left out, stop Consul until this command has ended, and name the \
-                  host in --without. The exit codes are those of `migrate switch`.\n\n\
+                  after twice their TTL and their lock delay. All hosts of Konsul have to take part; first remove those \
+                  that are off or have no Consul. On a host that the switch left out, stop Consul until this command has \
+                  ended, and name the host in --without. The exit codes are those of `migrate switch`.\n\n\
                   Examples:\n  sudo konsulctl migrate back"
 )]
 pub(crate) struct Back {

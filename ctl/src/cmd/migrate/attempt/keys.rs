@@ -246,7 +246,8 @@ pub(super) async fn bound_to_checks(system: &Client) -> anyhow::Result<Vec<Strin
 }
 
 /// Locks these keys in Consul. It cannot create a session with a given id, so a placeholder holds the locks of a session that it lacks.
-/// The placeholder expires when the former holder must have noticed its loss.
+/// The placeholder expires when the former holder must have noticed its loss. It has that holder's host and lock delay, because Consul
+/// also ends the sessions of a host that it removes.
 pub(super) async fn hold_in_consul(held: &[KvEntry], konsul: &Client, consul: &Client) -> anyhow::Result<()> {
     let known = sessions(consul).await?;
     each(sessions(konsul).await?.into_values(), async |session| {
@@ -254,8 +255,9 @@ pub(super) async fn hold_in_consul(held: &[KvEntry], konsul: &Client, consul: &C
         let id = if keys.is_empty() || known.contains_key(&session.id) {
             session.id
         } else {
-            let body = json!({ "Name": format!("{} (ended by `konsulctl migrate back`)", session.name), "LockDelay": "1ms",
-                "Behavior": session.behavior, "TTL": if has_ttl(&session) { &session.ttl } else { TTL_MIN }, "Checks": [] });
+            let body = json!({ "Name": format!("{} (ended by `konsulctl migrate back`)", session.name), "Node": session.node,
+                "LockDelay": format!("{}ns", session.lock_delay), "Behavior": session.behavior, "Checks": [],
+                "TTL": if has_ttl(&session) { &session.ttl } else { TTL_MIN } });
             consul.json::<SessionCreated>(&ApiRequest::put("/v1/session/create").json(&body)?).await?.id
         };
         each(keys, async |entry| lock(entry, &id, consul).await).await
