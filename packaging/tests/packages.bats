@@ -192,7 +192,7 @@ cat >"$STATE_DIRECTORY/mail"'
   # shellcheck disable=SC2016 # a prompt
   mapfile -t commands < <(sed --quiet '/^```console$/,/^```$/s/^\$ //p' "$REPO"/runbooks/*.md)
   [[ ${#commands[@]} -ge 5 ]]
-  for command in "${commands[@]}"; do on "$leader" bash -euc "$command"; done
+  for command in "${commands[@]}"; do as_alice "$leader" "set -eu; $command"; done
 }
 
 @test "backups into a bucket, encrypted: the leader saves them, and tests the newest one" {
