@@ -44,7 +44,7 @@ export function checkTable(checks) {
 }
 
 /** @param {Problem} problem */
-const isDown = ({ kind, text }) => kind === 'member' && text.endsWith(' does not answer');
+const isDown = ({ reason }) => reason === 'member_down';
 
 /** @param {View} view */
 export function hosts(view) {

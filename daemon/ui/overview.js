@@ -8,16 +8,6 @@ import { by } from './value.js';
 
 const DAY_MS = 86_400_000;
 
-/** @type {Partial<Record<Problem['kind'], string>>} */
-const RUNBOOKS = {
-  quorum: 'no-leader',
-  service: 'services-failing',
-  member: 'node-down',
-  host: 'services-failing',
-  certificate: 'certificates',
-  backup: 'backup-restore',
-};
-
 /** @param {View} view */
 export function overview(view) {
   const order = steady((/** @type {Problem} */ problem) => problem.id);
@@ -72,14 +62,14 @@ function shown({ headline, count, planned = [], hidden = [], unknown = [], clust
   const explained = problems.length - causes.length;
   // Only the cluster's operators get this problem, but every response says whether the node knows a leader.
   const isLeaderless = cluster.id ? !cluster.leader : outage?.silent === false;
-  const isUntold = isLeaderless && !problems.some(({ kind }) => kind === 'quorum');
+  const isUntold = isLeaderless && !problems.some(({ id }) => id === 'quorum');
   const nodes = link('hosts', '', `${cluster.working} of ${cluster.members} nodes`);
   const reserve = `, and ${['none', 'one'][cluster.may_fail] ?? cluster.may_fail} may fail. `;
   const majority = '. Writes need a majority of the voters. ';
   return [
     title(isUntold ? 'This node reaches no leader, so writes fail' : (headline ?? shortened(count))),
     h('p', {}, nodes, cluster.working === 1 ? ' works' : ' work', isLeaderless ? majority : reserve, backup(cluster)),
-    isUntold && h('p', {}, nextStep('start the nodes that are down', 'no-leader')),
+    isUntold && h('p', {}, nextStep('start the nodes that are down', 'no-leader.md')),
     unknown.map((sentence) => h('p', {}, `${capital(sentence)}.`)),
     causes.length > 0 && h('h2', {}, heading),
     causes.length > 0 && problemTable(heading, causes),
@@ -129,13 +119,19 @@ function backup({ id, last_backup, last_backup_test }) {
 }
 
 /**
- * @param {string} step
- * @param {string} [runbook] its name
+ * @param {Child} step
+ * @param {string} [runbook] its file name
  */
 const nextStep = (step, runbook) => [
-  h('span.next', {}, 'Next step: ', h('code', {}, step)),
-  runbook && h('span.said', {}, 'See ', h('code', {}, `/usr/share/konsul/runbooks/${runbook}.md`)),
+  h('span.next', {}, 'Next step: ', step),
+  runbook && h('span.said', {}, 'See ', h('code', {}, `/usr/share/konsul/runbooks/${runbook}`)),
 ];
+
+/** @param {NonNullable<Problem['step']>} step */
+function withCommand({ advice, host, command }) {
+  const words = [host && `on ${host}`, advice].filter(Boolean).join(', ');
+  return [words && `${words}: `, h('code', {}, command)];
+}
 
 /**
  * @param {string} about
@@ -153,17 +149,17 @@ export const problemTable = (about, problems) =>
   );
 
 /** @param {Problem} problem */
-function row({ id, kind, severity, name, title = '', text, output, cause = output, since, next }) {
+function row({ id, kind, severity, name, title = '', text, output, cause = output, since, next, step, runbook }) {
   const isBad = severity === 'critical';
   const word = kind === 'maintenance' ? 'Maintenance' : isBad ? (kind === 'service' ? 'Down' : 'Failed') : 'Warning';
   const view = { service: 'services', host: 'hosts', member: 'hosts', backup: 'backups' }[/** @type {string} */ (kind)];
   const what = title || text;
-  const runbook = kind === 'host' && text.endsWith(' is silent') ? 'agent-silent' : RUNBOOKS[kind];
+  const todo = step ? withCommand(step) : next;
   return {
     key: id,
     cells: [
       state(isBad ? 'bad' : 'warn', word),
-      [view ? link(view, name, what) : what, cause && h('span.said', {}, cause), next && nextStep(next, runbook)],
+      [view ? link(view, name, what) : what, cause && h('span.said', {}, cause), todo && nextStep(todo, runbook)],
       since ? when(since) : null,
     ],
   };

@@ -104,6 +104,10 @@ interface Problem {
   cause?: string;
   /** The next step for an operator. */
   next?: string;
+  step?: { advice: string; host: string; command: string };
+  /** Why it is a problem. Servers before 0.5.0 send neither this nor `step` and `runbook`. */
+  reason?: string;
+  runbook?: string;
   /** The id of the problem that is the cause. */
   explained_by?: string | null;
 }

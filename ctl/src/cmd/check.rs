@@ -13,7 +13,7 @@ use futures_util::future;
 use hyper::StatusCode;
 use konsul_api::{
     cluster::{ClusterStatus, Leader},
-    problems::{ProblemKind, Problems},
+    problems::{ProblemKind, Problems, Reason},
     text::shown_name,
 };
 use serde::Serialize;
@@ -226,9 +226,10 @@ async fn voters(client: &Client) -> Option<Finding> {
     let found = client.get::<Problems>("/v1/cluster/problems").await.map(|found| found.problems).unwrap_or_default();
     let of_servers = found.into_iter().find(|found| matches!(found.kind, ProblemKind::Member | ProblemKind::Quorum));
     // Without the right to read it, or while the health has just changed, only autopilot knows more.
+    let runbook = of_servers.as_ref().and_then(|found| found.reason).unwrap_or(Reason::MemberUnhealthy).runbook();
     let what = of_servers
         .map_or_else(|| "a server is not healthy".to_owned(), |found| shown_name(found.explanation.title.as_bytes()));
-    Some(bad(format!("{what}; see `konsulctl autopilot state` and runbooks/quorum-at-risk.md")))
+    Some(bad(format!("{what}; see `konsulctl autopilot state` and runbooks/{runbook}")))
 }
 
 /// Performs a linearizable read. The key does not matter: a majority has to confirm the leader.

@@ -33,6 +33,7 @@ pub mod operator;
 pub mod prepared_query;
 pub mod problems;
 pub mod quote;
+mod reason;
 pub mod recover;
 pub mod session;
 pub mod sync;

@@ -4,6 +4,8 @@ use crate::acl::Mode;
 use crate::history::KeyChange;
 use serde::{Deserialize, Serialize};
 
+pub use crate::reason::{NextStep, ProblemKind, Reason};
+
 /// The answer. It contains only what the client may read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problems {
@@ -46,6 +48,9 @@ pub struct Problem {
     pub id: String,
     /// The kind of thing that fails.
     pub kind: ProblemKind,
+    /// Why it is a problem; `None`: the server is older and sends no reason, or it is newer and sends an unknown one.
+    #[serde(default, deserialize_with = "Reason::if_known")]
+    pub reason: Option<Reason>,
     /// How bad it is.
     pub severity: Severity,
     /// The name of the service, host or member; empty: the problem concerns the whole cluster.
@@ -75,8 +80,12 @@ pub struct Explanation {
     pub title: String,
     /// The reason: the last line of the output, or the reason that an operator gave for the maintenance; empty: it is unknown.
     pub cause: String,
-    /// The next step for an operator.
+    /// The next step for an operator, in one line.
     pub next: String,
+    /// The same step, with the command apart from the words.
+    pub step: NextStep,
+    /// The file name of the runbook.
+    pub runbook: String,
     /// The id of the problem that explains this one, such as that of a silent host; `null`: this problem is a cause itself.
     pub explained_by: Option<String>,
     /// The number of problems that this one explains.
@@ -85,10 +94,11 @@ pub struct Explanation {
 
 impl Problem {
     /// Creates a problem that concerns the whole cluster.
-    pub fn new(id: String, kind: ProblemKind, severity: Severity, text: String) -> Problem {
+    pub fn new(id: String, reason: Reason, severity: Severity, text: String) -> Problem {
         Problem {
             id,
-            kind,
+            kind: reason.kind(),
+            reason: Some(reason),
             severity,
             name: String::new(),
             hosts: Vec::new(),
@@ -100,28 +110,6 @@ impl Problem {
             explanation: Explanation::default(),
         }
     }
-}
-
-/// What fails. The order is that of the answer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum ProblemKind {
-    /// The cluster has no leader, or survives fewer failures than intended.
-    Quorum,
-    /// Instances of a service do not work.
-    Service,
-    /// A member does not answer, or is not reliable.
-    Member,
-    /// A host is silent, or a check of the host fails.
-    Host,
-    /// A certificate ends soon.
-    Certificate,
-    /// A backup or its test has failed or is overdue, or the log is not archived.
-    Backup,
-    /// A host or a service is in maintenance.
-    Maintenance,
-    /// The receiver of notifications does not accept them.
-    Notification,
 }
 
 /// How bad a problem is, beginning with the worst.

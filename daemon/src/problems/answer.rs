@@ -80,8 +80,11 @@ fn explain(problems: &mut [Problem]) {
         if !consequences.is_empty() {
             problem.explanation.title = format!("{}: {}", problem.explanation.title, consequences.join(", "));
         }
-        if problem.explanation.next.is_empty() {
-            problem.explanation.next = next(problem);
+        if let Some(reason) = problem.reason {
+            let step = reason.next_step(&problem.name, problem.hosts.first().map_or("", String::as_str));
+            problem.explanation.next = step.to_string();
+            problem.explanation.step = step;
+            reason.runbook().clone_into(&mut problem.explanation.runbook);
         }
     }
 }
@@ -125,30 +128,6 @@ fn what(problem: &Problem) -> String {
             | ProblemKind::Notification,
             _,
         ) => text.clone(),
-    }
-}
-
-/// Returns the usual next step for this kind of problem. A name that a shell could misunderstand is left out of a command.
-fn next(problem: &Problem) -> String {
-    let is_plain = |name: &&String| {
-        !name.starts_with('-') && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
-    };
-    let name = Some(&problem.name).filter(is_plain).map_or(String::new(), |name| format!(" {name}"));
-    let host = problem.hosts.first().map_or("the host", String::as_str);
-    match problem.kind {
-        ProblemKind::Quorum => {
-            "konsulctl cluster status; start the nodes that are down, or mend the network between them".to_owned()
-        }
-        ProblemKind::Service => format!("konsulctl services{name}"),
-        ProblemKind::Member => format!("on {host}: systemctl status konsul"),
-        ProblemKind::Host => format!("konsulctl nodes{name}"),
-        ProblemKind::Certificate => format!("on {host}: journalctl --unit konsul; konsulctl ca status"),
-        ProblemKind::Backup => "konsulctl snapshot status; on the leader: journalctl --unit konsul-backup".to_owned(),
-        ProblemKind::Notification => {
-            "on the leader: sudo konsulctl notify --test; journalctl --unit konsul-notify".to_owned()
-        }
-        ProblemKind::Maintenance if problem.name == host => format!("to end it, on {host}: konsulctl maintenance off"),
-        ProblemKind::Maintenance => format!("to end it, on {host}: konsulctl maintenance off{name}"),
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::backup::Failure;
 use konsul_api::archive::BackupKind;
 use konsul_api::cluster::Member;
-use konsul_api::problems::{Explanation, Problem, ProblemKind, Severity};
+use konsul_api::problems::{Explanation, Problem, Reason, Severity};
 
 /// Returns one problem for each failure of a member.
 pub(super) fn failed_jobs(failures: Vec<(BackupKind, Failure)>, members: &[Member]) -> Vec<Problem> {
@@ -21,20 +21,19 @@ fn problem(kind: BackupKind, failure: Failure, host: &str) -> Problem {
         BackupKind::Log => format!("the log is not archived on {host}"),
         BackupKind::Settings => format!("the file backup.conf on {host} has a mistake"),
     };
-    let next = match kind {
-        BackupKind::Saved => "correct the cause; then there and on the leader: sudo systemctl restart konsul-backup",
-        BackupKind::Verified => "correct the cause; then on each server: sudo systemctl restart konsul-verify",
-        BackupKind::Log => "journalctl --unit konsul-archive",
-        BackupKind::Settings => "correct it, then run: sudo systemctl restart konsul-archive konsul-notify",
+    let reason = match kind {
+        BackupKind::Saved => Reason::BackupFailed,
+        BackupKind::Verified => Reason::BackupTestFailed,
+        BackupKind::Log => Reason::LogNotArchived,
+        BackupKind::Settings => Reason::BackupSettingsWrong,
     };
-    let next = format!("on {host}: {next}");
     Problem {
         name: host.to_owned(),
         hosts: vec![host.to_owned()],
         output: failure.cause.clone(),
         since: Some(failure.since_ms),
-        explanation: Explanation { cause: failure.cause, next, ..Explanation::default() },
-        ..Problem::new(format!("backup-{}/{host}", kind.word()), ProblemKind::Backup, Severity::Warning, text)
+        explanation: Explanation { cause: failure.cause, ..Explanation::default() },
+        ..Problem::new(format!("backup-{}/{host}", kind.word()), reason, Severity::Warning, text)
     }
 }
 

@@ -4,7 +4,7 @@ use super::cluster::member_id;
 use crate::checks::is_maintenance;
 use konsul_api::cluster::Member;
 use konsul_api::number::to_u64;
-use konsul_api::problems::{Explanation, Problem, ProblemKind, Severity};
+use konsul_api::problems::{Explanation, Problem, Reason, Severity};
 use konsul_state::{Check, Row, SERF_HEALTH, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -137,12 +137,13 @@ fn of_maintenance(check: &Check<'_>) -> Problem {
         let text = format!("{} on {host} is in maintenance", check.service_name);
         (check.service_name, format!("maintenance/{host}/{}", check.service_id), text)
     };
-    let reason = if check.notes.ends_with(NO_REASON) { "" } else { check.notes };
+    let reason = if check.service_id.is_empty() { Reason::HostMaintenance } else { Reason::ServiceMaintenance };
+    let cause = if check.notes.ends_with(NO_REASON) { "" } else { check.notes };
     Problem {
         name: name.to_owned(),
         hosts: vec![host.to_owned()],
-        explanation: Explanation { cause: reason.to_owned(), ..Explanation::default() },
-        ..Problem::new(id, ProblemKind::Maintenance, Severity::Warning, text)
+        explanation: Explanation { cause: cause.to_owned(), ..Explanation::default() },
+        ..Problem::new(id, reason, Severity::Warning, text)
     }
 }
 
@@ -156,6 +157,7 @@ fn of_host(name: &str, checks: &[&Check<'_>], services: u64) -> Option<Problem> 
         Some(_) => format!("{name} is silent"),
         None => format!("{name} fails its check {}", if worst.name.is_empty() { worst.id } else { worst.name }),
     };
+    let reason = if silence.is_some() { Reason::HostSilent } else { Reason::HostCheckFailing };
     // That of a silent host only repeats that it is silent.
     let cause = if silence.is_some() { String::new() } else { cause(worst.output) };
     Some(Problem {
@@ -165,7 +167,7 @@ fn of_host(name: &str, checks: &[&Check<'_>], services: u64) -> Option<Problem> 
         total: services,
         output: shortened(worst.output),
         explanation: Explanation { cause, ..Explanation::default() },
-        ..Problem::new(format!("host/{name}"), ProblemKind::Host, Severity::Warning, text)
+        ..Problem::new(format!("host/{name}"), reason, Severity::Warning, text)
     })
 }
 
@@ -197,7 +199,7 @@ fn of_service(service: &Service<'_>, total: u64) -> Option<Problem> {
         output: first.output().map(shortened).unwrap_or_default(),
         since: first.since,
         explanation: Explanation { cause, explained_by: first.explained_by.clone(), ..Explanation::default() },
-        ..Problem::new(format!("service/{name}"), ProblemKind::Service, severity, text)
+        ..Problem::new(format!("service/{name}"), Reason::ServiceFailing, severity, text)
     })
 }
 

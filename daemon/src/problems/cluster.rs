@@ -6,7 +6,7 @@ use crate::cluster::identity::CertificateStatus;
 use crate::tls::Facts;
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
 use konsul_api::number::{majority, to_u64};
-use konsul_api::problems::{Explanation, Problem, ProblemKind, Severity};
+use konsul_api::problems::{Explanation, Problem, Reason, Severity};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 
@@ -40,9 +40,11 @@ pub(super) fn members(
     let missed: Vec<&Member> = status.members.iter().filter(is_missed).collect();
     let one = |member: &&Member| {
         let name = &member.name;
-        let (what, silence_ms) = match member.state {
-            Some(MemberState::Down) => ("does not answer", member.last_contact_ms),
-            Some(MemberState::Unhealthy | MemberState::Alive) | None => ("is not reliable", None),
+        let (reason, what, silence_ms) = match member.state {
+            Some(MemberState::Down) => (Reason::MemberDown, "does not answer", member.last_contact_ms),
+            Some(MemberState::Unhealthy | MemberState::Alive) | None => {
+                (Reason::MemberUnhealthy, "is not reliable", None)
+            }
         };
         // That of a silent member only repeats how long it has been silent.
         let cause = member.problem.clone().filter(|_| silence_ms.is_none()).unwrap_or_default();
@@ -52,7 +54,7 @@ pub(super) fn members(
             output: member.problem.clone().unwrap_or_default(),
             explanation: Explanation { cause, ..Explanation::default() },
             since: silence_ms.map(|silence_ms| now_ms.saturating_sub(silence_ms)),
-            ..Problem::new(member_id(name), ProblemKind::Member, Severity::Warning, format!("the member {name} {what}"))
+            ..Problem::new(member_id(name), reason, Severity::Warning, format!("the member {name} {what}"))
         }
     };
     let mut found: Vec<Problem> = missed.iter().map(one).collect();
@@ -71,7 +73,8 @@ pub(super) fn member_id(name: &str) -> String {
 
 /// `missed`: a member that should work and does not.
 fn quorum(status: &ClusterStatus, learners: &BTreeSet<u64>, missed: Option<&Member>) -> Option<Problem> {
-    let found = |severity, text| Some(Problem::new(QUORUM.to_owned(), ProblemKind::Quorum, severity, text));
+    let reason = if status.leader.is_none() { Reason::NoLeader } else { Reason::ToleranceReduced };
+    let found = |severity, text| Some(Problem::new(QUORUM.to_owned(), reason, severity, text));
     if status.leader.is_none() {
         let voters = status.members.iter().filter(|member| member.voter);
         let reached = voters.clone().filter(|voter| voter.state.is_none_or(|state| state != MemberState::Down)).count();
@@ -112,11 +115,12 @@ pub(super) struct Times {
 pub(super) fn backups(reported: &Reported, times: Times) -> Vec<Problem> {
     let Times { now_ms, cluster_age_ms } = times;
     let age_ms = |done: Option<Done>| done.map_or(cluster_age_ms, |done| now_ms.saturating_sub(done.time_ms));
-    let found = |id: &str, text| Problem::new(id.to_owned(), ProblemKind::Backup, Severity::Warning, text);
+    let found = |id: &str, reason, text| Problem::new(id.to_owned(), reason, Severity::Warning, text);
     // Its age would hide for a long time that later backups are missing.
     if reported.saved.is_some_and(|done| done.time_ms > now_ms + DAY_MS) {
         return vec![found(
             "backup",
+            Reason::BackupOverdue,
             "the last backup has a time in the future; save one with the correct time".to_owned(),
         )];
     }
@@ -126,10 +130,13 @@ pub(super) fn backups(reported: &Reported, times: Times) -> Vec<Problem> {
             Some(_) => format!("the last backup is {} days old", saved_ms / DAY_MS),
             None => "the cluster has no backup".to_owned(),
         };
-        return vec![found("backup", text)];
+        return vec![found("backup", Reason::BackupOverdue, text)];
     }
     let is_untested = reported.saved.is_some() && age_ms(reported.verified) > BACKUP_TEST_MS_MAX;
-    is_untested.then(|| found("backup-test", "no backup was tested for a week".to_owned())).into_iter().collect()
+    is_untested
+        .then(|| found("backup-test", Reason::BackupUntested, "no backup was tested for a week".to_owned()))
+        .into_iter()
+        .collect()
 }
 
 /// The part of the notifier's record that concerns messages which wait for the receiver, the oldest first.
@@ -150,7 +157,7 @@ pub(super) fn messages(record: &[u8], now_ms: u64) -> Option<Problem> {
     let Waiting { queue } = serde_json::from_slice(record).ok()?;
     let first = queue.first().filter(|first| now_ms.saturating_sub(first.time) > MESSAGE_MS_MAX)?;
     let text = "the receiver of notifications does not accept them".to_owned();
-    let found = Problem::new("notifications".to_owned(), ProblemKind::Notification, Severity::Warning, text);
+    let found = Problem::new("notifications".to_owned(), Reason::NotificationsRefused, Severity::Warning, text);
     Some(Problem { count: to_u64(queue.len()), since: Some(first.time), ..found })
 }
 
@@ -183,12 +190,12 @@ impl Certificates {
                 0 => format!("the certificate of {node} has expired"),
                 _ => format!("the certificate of {node} expires in {} hours", left_ms / HOUR_MS),
             };
-            let found = Problem::new(format!("certificate/{node}"), ProblemKind::Certificate, severity, text);
+            let found = Problem::new(format!("certificate/{node}"), Reason::CertificateExpiring, severity, text);
             Problem { name: node.to_owned(), hosts: vec![node.to_owned()], ..found }
         });
         let authority = left(self.authority_ms, AUTHORITY_MS_MIN).map(|left_ms| {
             let text = format!("the certificate authority of the cluster expires in {} days", left_ms / DAY_MS);
-            Problem::new("authority".to_owned(), ProblemKind::Certificate, Severity::Warning, text)
+            Problem::new("authority".to_owned(), Reason::CaExpiring, Severity::Warning, text)
         });
         own.into_iter().chain(authority).collect()
     }

@@ -3,7 +3,7 @@
 use super::cluster::member_id;
 use crate::raft::DiskReport;
 use konsul_api::cluster::ClusterStatus;
-use konsul_api::problems::{Explanation, Problem, ProblemKind, Severity};
+use konsul_api::problems::{Explanation, Problem, Reason, Severity};
 use std::collections::BTreeMap;
 
 /// Adds the disks. Their members soon fall silent or behind, too, and then the disk is the better description of that problem.
@@ -11,9 +11,9 @@ pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, disks: &BTr
     for (name, disk) in disks {
         let id = member_id(name);
         let silent = found.iter().position(|problem| problem.id == id).map(|at| found.remove(at));
-        let (fault, writes, cause, next) = match disk {
-            DiskReport::Full => ("full", "fail", String::new(), "konsulctl health --ready; free some space"),
-            DiskReport::Stalled(stall) => ("stalled", "wait", stall.clone(), "iostat -x 1; journalctl --dmesg"),
+        let (fault, writes, cause, reason) = match disk {
+            DiskReport::Full => ("full", "fail", String::new(), Reason::DiskFull),
+            DiskReport::Stalled(stall) => ("stalled", "wait", stall.clone(), Reason::DiskStalled),
         };
         let (severity, text) = if status.leader.as_ref().is_some_and(|leader| leader.name == *name) {
             (Severity::Critical, format!("the disk of {name} is {fault}, so writes {writes}"))
@@ -24,22 +24,17 @@ pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, disks: &BTr
             name: name.clone(),
             hosts: vec![name.clone()],
             output: cause.clone(),
-            explanation: Explanation { cause, next: format!("on {name}: {next}"), ..Explanation::default() },
+            explanation: Explanation { cause, ..Explanation::default() },
             since: silent.and_then(|silent| silent.since),
-            ..Problem::new(id, ProblemKind::Member, severity, text)
+            ..Problem::new(id, reason, severity, text)
         });
     }
 }
 
 /// `why`: the message with which writes are refused.
 pub(super) fn full_state(why: &str) -> Problem {
-    let next = "delete keys, or raise storage.map_size on every node".to_owned();
     let text = "the state is full: writes fail".to_owned();
-    Problem {
-        output: why.to_owned(),
-        explanation: Explanation { next, ..Explanation::default() },
-        ..Problem::new("state".to_owned(), ProblemKind::Quorum, Severity::Critical, text)
-    }
+    Problem { output: why.to_owned(), ..Problem::new("state".to_owned(), Reason::StateFull, Severity::Critical, text) }
 }
 
 #[cfg(test)]

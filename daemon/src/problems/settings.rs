@@ -2,7 +2,7 @@
 
 use crate::cluster::datacenter::MemberDatacenter;
 use konsul_api::catalog::DEFINITIONS_CHECK;
-use konsul_api::problems::{Explanation, Problem, ProblemKind, Severity};
+use konsul_api::problems::{Explanation, Problem, Reason, Severity};
 use konsul_state::{Origin, StateError, View};
 
 /// Returns one problem for each host that ignores files with definitions. The host reports them in a check that passes.
@@ -15,10 +15,14 @@ pub(super) fn ignored_files(view: &View) -> Result<Vec<Problem>, StateError> {
         };
         let explanation = Explanation {
             cause: row.value.output.lines().next().unwrap_or_default().to_owned(),
-            next: format!("on {host}: sudo konsuld --check-config"),
             ..Explanation::default()
         };
-        let problem = of_host(host, DEFINITIONS_CHECK, format!("{host} ignores a file with service definitions"));
+        let problem = of_host(
+            host,
+            DEFINITIONS_CHECK,
+            Reason::DefinitionsIgnored,
+            format!("{host} ignores a file with service definitions"),
+        );
         found.push(Problem { output: row.value.output.to_owned(), explanation, ..problem });
     }
     Ok(found)
@@ -32,19 +36,23 @@ pub(super) fn other_datacenters(members: &[MemberDatacenter]) -> Vec<Problem> {
     let problem = |MemberDatacenter { member, name }: &MemberDatacenter| Problem {
         explanation: Explanation {
             cause: "DNS names, ?dc= and policies have another meaning on this server".to_owned(),
-            next: format!("set http.datacenter = {usual:?} on {member}, and restart it"),
             ..Explanation::default()
         },
-        ..of_host(member, "datacenter", format!("{member} calls the datacenter {name} instead of {usual}"))
+        ..of_host(
+            member,
+            "datacenter",
+            Reason::DatacenterDiffers,
+            format!("{member} calls the datacenter {name} instead of {usual}"),
+        )
     };
     members.iter().filter(|member| member.name != *usual).map(problem).collect()
 }
 
-fn of_host(host: &str, subject: &str, text: String) -> Problem {
+fn of_host(host: &str, subject: &str, reason: Reason, text: String) -> Problem {
     Problem {
         name: host.to_owned(),
         hosts: vec![host.to_owned()],
-        ..Problem::new(format!("{subject}/{host}"), ProblemKind::Host, Severity::Warning, text)
+        ..Problem::new(format!("{subject}/{host}"), reason, Severity::Warning, text)
     }
 }
 

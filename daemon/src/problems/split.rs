@@ -1,7 +1,7 @@
 //! Former members that continue the cluster separately, as the leader has recorded them after a recovery.
 
 use crate::cluster::take_over::TakeOver;
-use konsul_api::problems::{Explanation, Problem, ProblemKind, Severity};
+use konsul_api::problems::{Explanation, Problem, Reason, Severity};
 use konsul_state::{StateError, View};
 
 /// Returns one problem for all of them.
@@ -13,12 +13,8 @@ pub(super) fn find(view: &View) -> Result<Option<Problem>, StateError> {
     let text = format!("the cluster also continues on {}: both sides may accept writes", hosts.join(", "));
     let explanation = Explanation {
         cause: format!("this side has epoch {epoch} since its take-over, and the other side runs in another epoch"),
-        next:
-            "send all clients to one side, and create a token there; on each server of the other side: sudo konsulctl \
-               recover rejoin --allow-lost-writes -"
-                .to_owned(),
         ..Explanation::default()
     };
-    let problem = Problem::new("split".to_owned(), ProblemKind::Quorum, Severity::Critical, text);
+    let problem = Problem::new("split".to_owned(), Reason::SplitBrain, Severity::Critical, text);
     Ok(Some(Problem { hosts, since: Some(since_ms), explanation, ..problem }))
 }

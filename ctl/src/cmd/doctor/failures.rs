@@ -3,7 +3,7 @@
 use super::finding::{AS_ROOT, Finding, Verdict, ok, unknown, warning};
 use crate::{context::Context, output::with_age, path::Path};
 use konsul_api::{
-    problems::{Problem, ProblemKind, Problems},
+    problems::{Problem, ProblemKind, Problems, Reason},
     time::rfc3339,
 };
 
@@ -20,7 +20,10 @@ pub(super) async fn ask(context: &Context) -> Option<Problems> {
 
 /// Returns whether the answer is from the time without a leader. An agent may have kept an older one.
 pub(super) fn knows_it(answer: &Problems) -> bool {
-    answer.problems.iter().any(|problem| problem.kind == ProblemKind::Quorum)
+    answer
+        .problems
+        .iter()
+        .any(|problem| problem.reason.map_or(problem.kind == ProblemKind::Quorum, |reason| reason == Reason::NoLeader))
 }
 
 /// Returns one finding for each cause. They are warnings, because the doctor's exit code is about the cluster and not about its services.
@@ -50,7 +53,9 @@ fn finding(problem: &Problem, now_ms: u64) -> Finding {
     let since = problem.since.map(|since| format!(", since {}", with_age(&rfc3339(since), now_ms)));
     let cause = Some(&explanation.cause).filter(|cause| !cause.is_empty()).map(|cause| format!(": {cause}"));
     let found = format!("{}{}{}", explanation.title, since.unwrap_or_default(), cause.unwrap_or_default());
-    warning(CHECK, found, explanation.next.clone())
+    let runbook = Some(&explanation.runbook).filter(|runbook| !runbook.is_empty());
+    let runbook = runbook.map(|runbook| format!("\nsee /usr/share/konsul/runbooks/{runbook}"));
+    warning(CHECK, found, format!("{}{}", explanation.next, runbook.unwrap_or_default()))
 }
 
 /// Returns the first sentence of the doctor: what fails in the cluster or why that is unknown, else the worst problem of this host.

@@ -49,11 +49,13 @@ impl Report {
     }
 
     /// Returns the number of voters that could fail if all intended voters were healthy. `seats`: the number of voters in the
-    /// configuration; the actual number counts if it is greater.
+    /// configuration; the actual number counts if it is greater. Two voters are less available than one, so they stand for three.
     pub(super) fn intended_tolerance(&self, seats: usize) -> u64 {
         let voters = self.servers.iter().filter(|server| server.voter).count();
-        let spare = seats.max(voters).saturating_sub(1) / 2;
-        to_u64(spare)
+        match seats.max(voters) {
+            2 => 1,
+            intended => to_u64(intended.saturating_sub(1) / 2),
+        }
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
@@ -139,7 +141,7 @@ mod tests {
             let servers = (1..=voters).map(|id| server(id, true, false)).collect();
             Report { term: 1, servers, notes: Vec::new() }.intended_tolerance(seats)
         };
-        for (voters, seats, tolerance) in [(1, 0, 0), (2, 0, 0), (3, 0, 1), (4, 0, 1), (5, 0, 2), (2, 3, 1), (5, 3, 2)]
+        for (voters, seats, tolerance) in [(1, 0, 0), (2, 0, 1), (3, 0, 1), (4, 0, 1), (5, 0, 2), (2, 3, 1), (5, 3, 2)]
         {
             assert_eq!(of(voters, seats), tolerance, "{voters} voters of {seats}");
         }

@@ -1,0 +1,254 @@
+//! The reason of a problem, and what follows from it: its kind, its runbook and the next step.
+
+use serde::de::value::{Error as ValueError, StrDeserializer};
+use serde::{Deserialize, Deserializer, Serialize};
+use std::fmt;
+
+/// Why something is a problem. Later versions add reasons.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reason {
+    /// The node reaches no leader.
+    NoLeader,
+    /// The cluster survives fewer failures than intended, because a member does not work.
+    ToleranceReduced,
+    /// The cluster has stayed at two voters, and needs both of them.
+    TwoVoters,
+    /// Former members continue the cluster separately.
+    SplitBrain,
+    /// The state has reached its size limit.
+    StateFull,
+    /// Instances of a service do not work.
+    ServiceFailing,
+    /// A member does not answer.
+    MemberDown,
+    /// A member answers, but the leader cannot count on it.
+    MemberUnhealthy,
+    /// A member answers, but does not apply or commit the entries that it knows of.
+    NoProgress,
+    /// The disk of a member is full.
+    DiskFull,
+    /// The file system of a member is read-only.
+    DiskReadOnly,
+    /// A write to the disk of a member does not complete.
+    DiskStalled,
+    /// An agent is silent.
+    HostSilent,
+    /// A check of a host fails.
+    HostCheckFailing,
+    /// A host ignores a file with service definitions.
+    DefinitionsIgnored,
+    /// A member uses another name of the datacenter than the others.
+    DatacenterDiffers,
+    /// The certificate of a node expires soon, or has expired.
+    CertificateExpiring,
+    /// The CA of the cluster expires soon.
+    CaExpiring,
+    /// There is no recent backup.
+    BackupOverdue,
+    /// No backup was restored as a test recently.
+    BackupUntested,
+    /// A host has failed to save a backup.
+    BackupFailed,
+    /// A host has failed to restore a backup as a test.
+    BackupTestFailed,
+    /// A host has failed to archive the log.
+    LogNotArchived,
+    /// The file `backup.conf` of a host has a mistake.
+    BackupSettingsWrong,
+    /// A host is in maintenance.
+    HostMaintenance,
+    /// An instance of a service is in maintenance.
+    ServiceMaintenance,
+    /// The receiver of notifications does not accept them.
+    NotificationsRefused,
+}
+
+/// What fails. The order is that of the answer. Released clients refuse an unknown kind, so none is added.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ProblemKind {
+    /// The cluster has no leader, or survives fewer failures than intended.
+    Quorum,
+    /// Instances of a service do not work.
+    Service,
+    /// A member does not answer, or is not reliable.
+    Member,
+    /// A host is silent, or a check of the host fails.
+    Host,
+    /// A certificate ends soon.
+    Certificate,
+    /// A backup or its test has failed or is overdue, or the log is not archived.
+    Backup,
+    /// A host or a service is in maintenance.
+    Maintenance,
+    /// The receiver of notifications does not accept them.
+    Notification,
+}
+
+/// The next step for an operator.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NextStep {
+    /// What to do, in words; empty: the command is all.
+    pub advice: String,
+    /// The host on which to run the command; empty: any server, unless the advice names one.
+    pub host: String,
+    /// One command for a shell, without prose.
+    pub command: String,
+}
+
+/// One line that ends with the command.
+impl fmt::Display for NextStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let NextStep { advice, host, command } = self;
+        match (advice.is_empty(), host.is_empty()) {
+            (true, true) => write!(f, "{command}"),
+            (true, false) => write!(f, "on {host}: {command}"),
+            (false, true) => write!(f, "{advice}: {command}"),
+            (false, false) => write!(f, "on {host}, {advice}: {command}"),
+        }
+    }
+}
+
+/// A row of the table in [`Reason::guide`].
+struct Guide {
+    kind: ProblemKind,
+    runbook: &'static str,
+    /// May contain [`NAME`].
+    command: &'static str,
+    advice: &'static str,
+    is_on_host: bool,
+}
+
+/// Stands for the name of the service or host in a command.
+const NAME: &str = " NAME";
+
+impl Guide {
+    fn advice(self, advice: &'static str) -> Guide {
+        Guide { advice, ..self }
+    }
+}
+
+/// Returns a row whose command runs on any server.
+fn anywhere(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Guide {
+    Guide { kind, runbook, command, advice: "", is_on_host: false }
+}
+
+/// Returns a row whose command runs on the host that has the problem.
+fn on_host(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Guide {
+    Guide { is_on_host: true, ..anywhere(kind, runbook, command) }
+}
+
+impl Reason {
+    fn guide(self) -> Guide {
+        use ProblemKind::{Backup, Certificate, Host, Maintenance, Member, Notification, Quorum, Service};
+        match self {
+            Self::NoLeader => anywhere(Quorum, "no-leader.md", "sudo konsulctl cluster status")
+                .advice("start the nodes that are down, or repair the network; to find them"),
+            Self::ToleranceReduced => anywhere(Quorum, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
+            Self::TwoVoters => {
+                anywhere(Quorum, "add-node.md", "sudo konsulctl cluster generate-token").advice("add a third voter")
+            }
+            Self::SplitBrain => {
+                anywhere(Quorum, "split-brain.md", "sudo konsulctl recover rejoin --allow-lost-writes -")
+                    .advice("send all clients to one side, and create a token there; on each server of the other side")
+            }
+            Self::StateFull => anywhere(Quorum, "disk-full.md", "konsulctl health --ready")
+                .advice("delete keys, or raise storage.map_size on every node, then check"),
+            Self::ServiceFailing => anywhere(Service, "services-failing.md", "konsulctl services NAME"),
+            Self::MemberDown => on_host(Member, "node-down.md", "systemctl status konsul"),
+            Self::MemberUnhealthy => anywhere(Member, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
+            Self::NoProgress => on_host(Member, "replication-lag.md", "sudo konsulctl doctor"),
+            Self::DiskFull => {
+                on_host(Member, "disk-full.md", "konsulctl health --ready").advice("free space, then check")
+            }
+            Self::DiskReadOnly => on_host(Member, "disk-full.md", "sudo journalctl --dmesg"),
+            Self::DiskStalled => on_host(Member, "slow-disk.md", "sudo journalctl --dmesg"),
+            Self::HostSilent => anywhere(Host, "agent-silent.md", "konsulctl nodes NAME"),
+            Self::HostCheckFailing => anywhere(Host, "services-failing.md", "konsulctl nodes NAME"),
+            Self::DefinitionsIgnored => on_host(Host, "services-failing.md", "sudo konsuld --check-config"),
+            Self::DatacenterDiffers => on_host(Host, "dns-failing.md", "sudo systemctl restart konsul")
+                .advice("set http.datacenter as on the other servers, then run"),
+            Self::CertificateExpiring => on_host(Certificate, "certificates.md", "sudo journalctl --unit konsul"),
+            Self::CaExpiring => anywhere(Certificate, "certificates.md", "sudo konsulctl ca status"),
+            Self::BackupOverdue | Self::BackupUntested => {
+                anywhere(Backup, "backup-restore.md", "sudo konsulctl snapshot status")
+            }
+            Self::BackupFailed => on_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-backup")
+                .advice("correct the cause; then there and on the leader"),
+            Self::BackupTestFailed => on_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-verify")
+                .advice("correct the cause; then on each server"),
+            Self::LogNotArchived => on_host(Backup, "deleted-by-mistake.md", "sudo journalctl --unit konsul-archive"),
+            Self::BackupSettingsWrong => {
+                on_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive konsul-notify")
+                    .advice("correct the file, then run")
+            }
+            Self::HostMaintenance => {
+                on_host(Maintenance, "services-failing.md", "konsulctl maintenance off").advice("to end it")
+            }
+            Self::ServiceMaintenance => {
+                on_host(Maintenance, "services-failing.md", "konsulctl maintenance off NAME").advice("to end it")
+            }
+            Self::NotificationsRefused => {
+                anywhere(Notification, "secure-cluster.md", "sudo konsulctl notify --test").advice("on the leader")
+            }
+        }
+    }
+
+    /// Returns the kind of thing that fails.
+    pub fn kind(self) -> ProblemKind {
+        self.guide().kind
+    }
+
+    /// Returns the file name of the runbook.
+    pub fn runbook(self) -> &'static str {
+        self.guide().runbook
+    }
+
+    /// Returns the next step for a problem with this name on this host. If a shell could misunderstand the name, the command keeps the
+    /// placeholder: without any name, it could act on the whole host.
+    pub fn next_step(self, name: &str, host: &str) -> NextStep {
+        let Guide { command, advice, is_on_host, .. } = self.guide();
+        let is_plain = !name.is_empty()
+            && !name.starts_with('-')
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+        NextStep {
+            advice: advice.to_owned(),
+            host: if is_on_host { host.to_owned() } else { String::new() },
+            command: if is_plain { command.replace(NAME, &format!(" {name}")) } else { command.to_owned() },
+        }
+    }
+
+    /// Deserializes a reason. One that only a newer version knows becomes `None`.
+    pub fn if_known<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Reason>, D::Error> {
+        let word = Option::<String>::deserialize(deserializer)?;
+        Ok(word.and_then(|word| Reason::deserialize(StrDeserializer::<ValueError>::new(&word)).ok()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde::de::value::U32Deserializer;
+    use std::path::Path;
+
+    #[test]
+    fn each_reason_has_a_runbook_that_exists_and_a_command_without_prose() {
+        let by_number = |number| Reason::deserialize(U32Deserializer::<ValueError>::new(number)).ok();
+        let all: Vec<Reason> = (0..u32::MAX).map_while(by_number).collect();
+        assert!(all.contains(&Reason::NotificationsRefused));
+        for reason in all {
+            let runbook = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../runbooks").join(reason.runbook());
+            assert!(runbook.is_file(), "{reason:?}");
+            let command = reason.next_step("web", "n1").command;
+            assert!(!command.contains([':', ';', ',']) && !command.contains(NAME), "{command}");
+        }
+    }
+
+    #[test]
+    fn a_reason_of_a_newer_version_is_no_error() {
+        let parsed = |word: &str| Reason::if_known(serde_json::json!(word)).unwrap();
+        assert_eq!([parsed("disk_full"), parsed("solar_storm")], [Some(Reason::DiskFull), None]);
+    }
+}
