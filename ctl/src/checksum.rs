@@ -5,6 +5,11 @@ use konsul_api::{number::to_u64, text::hex};
 use sha2::{Digest as _, Sha256};
 use std::{fs, io, path::Path};
 
+/// Returns the first hex digits of the sum of a text.
+pub(crate) fn short_hash(text: &str, digits: usize) -> String {
+    hex(&Sha256::digest(text)).chars().take(digits).collect()
+}
+
 /// Computes the SHA-256 sum of all bytes that are written to it.
 #[derive(Debug, Default)]
 pub(crate) struct Checksum {

@@ -138,19 +138,27 @@ make_rpm() {
   run on "$leader" systemctl start konsul-backup.service
   [[ $status -ne 0 ]]
   wait_until "the journal has the failure" 10 has_logged_error "$leader" konsul-backup.service 'Error: make /etc'
-  on "$leader" konsulctl snapshot status | grep "saved on n$leader, since .*: make /etc"
+  on "$leader" konsulctl snapshot status | grep "the backup on n$leader, since .*: make /etc"
   on "$leader" konsulctl metrics | grep '^konsul_backup_failures_total{.*kind="base".*} 1$'
+  # The unit has a /var/tmp of its own, which ends with it.
+  on "$leader" sed --in-place 's:^KONSUL_BACKUP_TO=.*:KONSUL_BACKUP_TO=/var/tmp/backups:' /etc/konsul/backup.conf
+  run on "$leader" systemctl restart konsul-backup.service
+  on "$leader" konsulctl snapshot status | grep "/var/tmp/backups is deleted when this service ends"
+  on "$leader" systemctl reset-failed konsul-backup.service
   # One line is enough to use another folder, and the restart takes effect without waiting for the next attempt.
   on "$leader" sed --in-place 's:^KONSUL_BACKUP_TO=.*:KONSUL_BACKUP_TO=/srv/backups:' /etc/konsul/backup.conf
   on "$leader" systemctl restart konsul-backup.service konsul-archive.service
   [[ $(on "$leader" find /srv/backups -name '*.kbs' -user konsul | wc --lines) -ge 1 ]]
   on "$leader" sed --in-place '/^KONSUL_BACKUP_TO=/d' /etc/konsul/backup.conf
+  # Root copies the backups of another cluster there, for a restore.
+  on "$leader" sh -c 'umask 077; mkdir --parents /var/lib/konsul-backup/other/e0/base'
   on "$leader" systemctl restart konsul-backup.service konsul-archive.service
+  [[ -z $(on "$leader" find /var/lib/konsul-backup -user root) ]]
   has_no_failure "$leader"
   # With a wrong option, the command cannot report anything itself.
   on "$leader" sh -c 'echo KONSUL_VERIFY_OPTIONS=--identiy /key >>/etc/konsul/backup.conf'
   run on "$leader" systemctl start konsul-verify.service
-  on "$leader" konsulctl snapshot status | grep "verified on n$leader, since .*unexpected argument '--identiy'"
+  on "$leader" konsulctl snapshot status | grep "the weekly test on n$leader, since .*unexpected argument '--identiy'"
   on "$leader" sed --in-place '/^KONSUL_VERIFY_OPTIONS=/d' /etc/konsul/backup.conf
   on "$leader" systemctl reset-failed konsul-verify.service
   on "$leader" konsulctl snapshot report verified --resolved
@@ -192,6 +200,8 @@ cat >"$STATE_DIRECTORY/mail"'
   # shellcheck disable=SC2016 # a prompt
   mapfile -t commands < <(sed --quiet '/^```console$/,/^```$/s/^\$ //p' "$REPO"/runbooks/*.md)
   [[ ${#commands[@]} -ge 5 ]]
+  # The restarts of earlier tests count for the limit of systemd.
+  on "$leader" systemctl reset-failed konsul-archive.service
   for command in "${commands[@]}"; do as_alice "$leader" "set -eu; $command"; done
 }
 
@@ -223,12 +233,14 @@ END
   saved=$(on 2 konsulctl snapshot status --json | jq .saved.index)
   as_alice 2 "konsulctl kv put color blue"
 
-  for n in 1 2 3; do on "$n" systemctl start konsul-backup.service; done
+  # The leader reports its new settings first. Otherwise another server would save in its place, too.
+  leader=$(leader_host)
+  on "$leader" systemctl start konsul-backup.service
+  for n in 1 2 3; do [[ $n == "$leader" ]] || on "$n" systemctl start konsul-backup.service; done
   echo list >&"$s3"
   wait_until "it lists the bucket" 20 has_lines "$BATS_TEST_TMPDIR/s3.told" 2
   archive=$(tail --lines=1 "$BATS_TEST_TMPDIR/s3.told" | jq --raw-output 'keys | join(" ")')
   [[ $archive =~ ^konsul/[^[:space:]]*\.kbs\.age$ ]]
-  leader=$(leader_host)
   for n in 1 2 3; do
     on "$n" journalctl --unit=konsul-backup.service --output=cat >"$BATS_TEST_TMPDIR/journal"
     tail --lines=5 "$BATS_TEST_TMPDIR/journal" | if [[ $n == "$leader" ]]; then grep "$archive"; else grep "Nothing to do"; fi
@@ -245,6 +257,8 @@ END
   for n in 1 2 3; do
     [[ $(metric "$n" failures_total) == "${failures[n]}" ]]
     on "$n" mv /root/backup.conf /etc/konsul/backup.conf
+    on "$n" systemctl reset-failed konsul-archive.service
+    on "$n" systemctl restart konsul-archive.service
   done
   exec {s3}>&-
   wait

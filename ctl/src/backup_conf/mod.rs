@@ -5,6 +5,7 @@
 
 mod syntax;
 
+use crate::checksum::short_hash;
 use konsul_api::text;
 use object_store::aws::AmazonS3ConfigKey;
 use std::{collections::BTreeMap, env, fs, io, path::PathBuf};
@@ -128,6 +129,12 @@ impl BackupConf {
     /// Returns whether this host keeps backups of its own, also while another one leads.
     pub(crate) fn has_own_copy(&self) -> bool {
         self.value(BACKUP_OWN_COPY) == Some("yes")
+    }
+
+    /// Returns a hash by which servers compare their addresses of notifications, or an empty text without one. It is too short to confirm
+    /// a guess of that secret.
+    pub(crate) fn receiver_hash(&self) -> String {
+        self.value(NOTIFY_TO).filter(|to| !to.is_empty()).map(|to| short_hash(to, 3)).unwrap_or_default()
     }
 
     /// Returns whether this user cannot know the settings of backups. The environment of a service always names their destination.

@@ -12,6 +12,7 @@ pub(crate) mod compare;
 pub(crate) mod discovery;
 pub(crate) mod docs;
 pub(crate) mod doctor;
+mod host_settings;
 pub(crate) mod identity;
 pub(crate) mod kv;
 pub(crate) mod leaderless;

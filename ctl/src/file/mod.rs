@@ -12,8 +12,14 @@ use rustix::fs::{Mode, OFlags};
 use std::{
     fs,
     io::{self, Read as _},
-    path::Path,
+    path::{Path, PathBuf},
 };
+
+/// Returns the directory for files that this user keeps between commands.
+pub(crate) fn state_home() -> Option<PathBuf> {
+    let of = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    of("XDG_STATE_HOME").or_else(|| Some(of("HOME")?.join(".local/state")))
+}
 
 /// Returns the bytes of a file, or of stdin for `-`.
 pub(crate) fn read(path: impl AsRef<Path>) -> anyhow::Result<Vec<u8>> {

@@ -153,6 +153,11 @@ impl WholeFile {
         Ok(&self.partial)
     }
 
+    /// Chooses another name in the same directory.
+    pub(crate) fn set_path(&mut self, path: PathBuf) {
+        self.path = path;
+    }
+
     /// Syncs the file and gives it its name.
     pub(crate) fn finish(mut self) -> anyhow::Result<()> {
         let partial = self.flushed()?.to_owned();

@@ -294,3 +294,22 @@ fn a_command_finds_the_bucket_and_its_keys_in_the_settings_of_the_services() {
     assert_code(&output, 0);
     assert!(stdout(&output).contains("s3://backups/konsul/"), "{}", stdout(&output));
 }
+
+#[test]
+fn a_profile_in_the_environment_precedes_the_keys_of_the_services() {
+    let scene = Scene::of(Peculiarity::Nothing, b"an archive".to_vec());
+    let dir = scene.dir.path();
+    let keys = |profile: &str| format!("[{profile}]\naws_access_key_id = key\naws_secret_access_key = secret\n");
+    std::fs::create_dir(dir.join(".aws")).expect("directory");
+    std::fs::write(dir.join(".aws/credentials"), keys("restore")).expect("write");
+    std::fs::write(dir.join("of-services"), keys("default")).expect("write");
+    let settings = "KONSUL_BACKUP_TO=s3://backups/konsul\nAWS_SHARED_CREDENTIALS_FILE=of-services\n";
+    std::fs::write(dir.join("backup.conf"), settings).expect("write");
+    for (profile, code) in [("restore", 0), ("default", 0), ("unknown", 1)] {
+        let mut command = konsulctl(&scene.server, dir);
+        command.env_clear().envs([("CREDENTIALS_DIRECTORY", dir), ("HOME", dir)]);
+        command.envs([("AWS_REGION", "us-east-1"), ("AWS_PROFILE", profile)]);
+        command.envs(["AWS_ENDPOINT_URL", "AWS_EC2_METADATA_SERVICE_ENDPOINT"].map(|name| (name, &scene.store.url)));
+        assert_code(&command.args(["snapshot", "list"]).output().expect("run konsulctl"), code);
+    }
+}

@@ -145,7 +145,8 @@ impl State {
 
     fn report(&mut self, body: &[u8]) {
         let BackupReport { kind, failed, index, bytes, took_ms, .. } = serde_json::from_slice(body).expect("a report");
-        let done = BackupDone { time: "2026-11-29T20:46:45.000Z".to_owned(), index, bytes, took_ms };
+        let done =
+            BackupDone { time: "2026-11-29T20:46:45.000Z".to_owned(), index, bytes, took_ms, ..BackupDone::default() };
         match kind {
             _ if failed => {}
             BackupKind::Saved => self.backups.saved = Some(done),

@@ -2,6 +2,10 @@
 
 use crate::acl::Mode;
 use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The backup destination of a host whose settings name none. It is on the disk of that host.
+pub const DEFAULT_DESTINATION: &str = "/var/lib/konsul-backup";
 
 /// Response header of `GET /v1/cluster/archive`: [`ArchiveFacts`] as JSON. Programs can store the archive without parsing it.
 pub const ARCHIVE: &str = "X-Konsul-Archive";
@@ -136,6 +140,93 @@ pub struct BackupReport {
     /// there ends the failures there of all nodes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub on_shelf: bool,
+    /// Where the archive is. Outside of the cluster's backup destination, it is an extra copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination: Option<BackupDestination>,
+    /// The period that a test has read back from the destination.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restorable: Option<RestorablePeriod>,
+    /// The settings of the answering node's host. Everything else in such a report is ignored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<BackupSettings>,
+}
+
+/// Where backups are stored, and how they are encrypted.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupDestination {
+    /// A path, or an address like `s3://bucket/prefix`.
+    pub location: String,
+    /// A short hash of the recipients; empty: not encrypted.
+    pub encryption: String,
+}
+
+impl BackupDestination {
+    /// Stands for the hash if only the encrypted file is known.
+    pub const UNKNOWN_RECIPIENTS: &str = "age";
+
+    /// Returns whether an operator has chosen the location.
+    pub fn is_chosen(&self) -> bool {
+        self.location != DEFAULT_DESTINATION
+    }
+
+    /// Returns whether the location is in an object store.
+    pub fn is_bucket(&self) -> bool {
+        self.location.starts_with("s3://")
+    }
+}
+
+impl fmt::Display for BackupDestination {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.encryption.as_str() {
+            "" => write!(f, "{} (not encrypted)", self.location),
+            Self::UNKNOWN_RECIPIENTS => write!(f, "{} (encrypted)", self.location),
+            hash => write!(f, "{} (encrypted, recipients {hash})", self.location),
+        }
+    }
+}
+
+/// A period of which every point in time can be restored.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestorablePeriod {
+    /// The beginning: RFC 3339, UTC.
+    pub from: String,
+    /// The log index of the archive with which it begins.
+    pub from_index: u64,
+    /// The end: RFC 3339, UTC.
+    pub until: String,
+}
+
+/// The settings with which the services of a host run. A report leaves the absent ones unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupSettings {
+    /// The destination of the daily backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination: Option<BackupDestination>,
+    /// Whether that destination is for backups of this host's own, as in a second site.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub own_copy: bool,
+    /// The destination of the archived log. In a report, an empty location means that the service was switched off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub log: Option<BackupDestination>,
+    /// A short hash of the address of notifications; empty: the host has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub receiver: Option<String>,
+}
+
+/// A member with the settings that its host has reported.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupServer {
+    /// Raft node id.
+    pub id: u64,
+    /// The name of the member.
+    pub node: String,
+    /// Whether the member votes.
+    pub voter: bool,
+    /// Whether it has joined after the first report of settings. An older member may run a version that reports none.
+    pub must_report: bool,
+    /// The settings.
+    #[serde(flatten)]
+    pub settings: BackupSettings,
 }
 
 /// An operation of the services for backups.
@@ -181,6 +272,33 @@ pub struct BackupStatus {
     /// The operations that have failed, and have not succeeded since.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<BackupFailure>,
+    /// The backup destination of the cluster, which follows from the settings of the voters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination: Option<BackupDestination>,
+    /// The members by their ids; empty until one has reported its settings.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub servers: Vec<BackupServer>,
+    /// The period that the last successful test has read back from the destination. `failures` may have a later test.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restorable: Option<RestorablePeriod>,
+    /// The last extra copy that was verified. It is no backup of the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verified_copy: Option<BackupDone>,
+    /// The last log entry that the answering node's host has archived since the node has started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub log_index: Option<u64>,
+}
+
+impl BackupStatus {
+    /// Returns the settings of a member.
+    pub fn settings_of(&self, node: &str) -> Option<&BackupSettings> {
+        self.servers.iter().rfind(|server| server.node == node).map(|server| &server.settings)
+    }
+
+    /// Returns the failure of a job on any member.
+    pub fn failure(&self, kind: BackupKind) -> Option<&BackupFailure> {
+        self.failures.iter().find(|failure| failure.kind == kind)
+    }
 }
 
 /// An operation that has failed on a member.
@@ -197,7 +315,7 @@ pub struct BackupFailure {
 }
 
 /// A completed operation on an archive.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupDone {
     /// The time of the report: RFC 3339, UTC.
     pub time: String,
@@ -207,6 +325,12 @@ pub struct BackupDone {
     pub bytes: u64,
     /// The duration in milliseconds.
     pub took_ms: u64,
+    /// The member that has received the report; absent: an earlier version has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// Where the archive is, if the report has named that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination: Option<BackupDestination>,
 }
 
 /// The result of restoring an archive on a host that had no node.

@@ -56,6 +56,12 @@ pub enum Reason {
     LogNotArchived,
     /// The file `backup.conf` of a host has a mistake.
     BackupSettingsWrong,
+    /// A voter lacks the backup destination or the encryption of the others.
+    BackupSettingsDiffer,
+    /// A host archives the log with settings that have been changed since.
+    BackupSettingsOutdated,
+    /// A voter lacks the address of notifications that the others have.
+    ReceiverDiffers,
     /// A host is in maintenance.
     HostMaintenance,
     /// An instance of a service is in maintenance.
@@ -183,6 +189,17 @@ impl Reason {
             Self::BackupSettingsWrong => {
                 on_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive konsul-notify")
                     .advice("correct the file, then run")
+            }
+            Self::BackupSettingsDiffer => {
+                on_host(Backup, "replace-node.md", "sudo systemctl restart konsul-archive konsul-notify")
+                    .advice("copy /etc/konsul/backup.conf and the keys in /etc/credstore from that server, then run")
+            }
+            Self::BackupSettingsOutdated => {
+                on_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive")
+            }
+            Self::ReceiverDiffers => {
+                on_host(Notification, "replace-node.md", "sudo systemctl restart konsul-archive konsul-notify")
+                    .advice("set KONSUL_NOTIFY_TO in /etc/konsul/backup.conf as on that server, then run")
             }
             Self::HostMaintenance => {
                 on_host(Maintenance, "services-failing.md", "konsulctl maintenance off").advice("to end it")

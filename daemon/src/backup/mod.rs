@@ -22,6 +22,8 @@ mod replay;
 mod report;
 mod restore;
 mod segment;
+mod servers;
+mod status;
 
 pub use access::{AccessPlan, bring_back_access};
 pub use archive::{Archive, ArchiveError, ArchiveFault, FORMAT, Made, MakeError, Maker, Restored, make};
@@ -33,6 +35,8 @@ pub use held_keys::EphemeralKeys;
 pub use moment::{Reached, Unknown, Until};
 pub use registrations::{bring_back, keep_for_lost_members};
 pub use replay::{ReplayError, archive_of, find, replay};
-pub use report::{Done, ReportError, Reported, follow, report};
+pub use report::{Done, ReportError, Reported, follow};
 pub use restore::{Chunker, Chunks, Gone, KeyEntry, Origin, Replaced, RestoreError, entries_of, leap, replace};
 pub use segment::{Lineage, make_segment};
+pub use servers::{cluster_destination, record_settings, with_settings};
+pub use status::{record_success, status};

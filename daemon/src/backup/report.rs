@@ -7,7 +7,7 @@
 use crate::metrics::{BackupKind, BackupMetrics};
 use crate::raft::{Consensus, ProposeError};
 use crate::telemetry::chain;
-use konsul_state::{StateError, View, WriteRecord, decode_versioned, encode_versioned, fields};
+use konsul_state::{Decode, StateError, View, WriteRecord, decode_versioned, encode_versioned, fields};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -64,15 +64,16 @@ struct Last {
 
 fields!(Last { saved, verified });
 
-impl Last {
-    fn decoded(record: Option<&[u8]>) -> Result<Last, StateError> {
-        let Some(record) = record else { return Ok(Last::default()) };
-        decode_versioned(VERSION, "report of backups", record)
-            .map_err(|source| StateError::Record { table: "records", source })
-    }
+/// Decodes a record about backups. A missing one has the default value.
+pub(super) fn read<'r, T: Decode<'r> + Default>(version: u8, record: Option<&'r [u8]>) -> Result<T, StateError> {
+    let Some(record) = record else { return Ok(T::default()) };
+    decode_versioned(version, "report of backups", record)
+        .map_err(|source| StateError::Record { table: "records", source })
+}
 
+impl Last {
     fn read(view: &View, key: &[u8]) -> Result<Last, StateError> {
-        Last::decoded(view.record(key)?.map(|(record, _)| record))
+        read(VERSION, view.record(key)?.map(|(record, _)| record))
     }
 }
 
@@ -86,7 +87,12 @@ impl Reported {
 }
 
 /// Records a backup or a verification.
-pub async fn report(consensus: &Consensus, kind: BackupKind, done: Done, on_shelf: bool) -> Result<(), ReportError> {
+pub(super) async fn report(
+    consensus: &Consensus,
+    kind: BackupKind,
+    done: Done,
+    on_shelf: bool,
+) -> Result<(), ReportError> {
     if on_shelf && kind == BackupKind::Saved {
         write(consensus, SHELF_KEY, kind, done).await?;
     }
@@ -95,7 +101,7 @@ pub async fn report(consensus: &Consensus, kind: BackupKind, done: Done, on_shel
 
 async fn write(consensus: &Consensus, key: &[u8], kind: BackupKind, done: Done) -> Result<(), ReportError> {
     let change = |record: Option<&[u8]>| {
-        let mut last = Last::decoded(record)?;
+        let mut last: Last = read(VERSION, record)?;
         match kind {
             BackupKind::Saved => last.saved = Some(done),
             BackupKind::Verified => last.verified = Some(done),

@@ -4,6 +4,8 @@ use super::{Gauge, OneLabel, SecondsGauge, metric, series};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// An operation on an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,6 +23,7 @@ pub struct BackupMetrics {
     verified_at: Family<OneLabel, SecondsGauge>,
     archived_index: Gauge,
     log_kept_at: Family<OneLabel, SecondsGauge>,
+    log_index: Arc<AtomicU64>,
     bytes: Gauge,
     rehearsal_seconds: SecondsGauge,
     failures: Family<OneLabel, Counter>,
@@ -40,6 +43,7 @@ impl BackupMetrics {
             verified_at: metric(registry, "backup_last_verified_timestamp_seconds", "Time of the last reported test restore; newer backups may be unusable"),
             archived_index: metric(registry, "backup_archived_index", "Log index of the last reported backup"),
             log_kept_at: metric(registry, "backup_log_kept_timestamp_seconds", "All writes until this time are stored with the backups; present while `snapshot follow` reads from this node"),
+            log_index: Arc::default(),
             bytes: metric(registry, "backup_size_bytes", "Size of the last reported backup"),
             rehearsal_seconds: metric(registry, "backup_rehearsal_seconds", "Duration of the last test restore"),
             failures: series(registry, "backup_failures", "Backups (base) and test restores (rehearsal) that failed on this host; a rise means that backups may be missing or unusable", "kind", ["base", "rehearsal"]),
@@ -55,8 +59,14 @@ impl BackupMetrics {
         self.failures.get_or_create(&kind).inc();
     }
 
-    /// The log of everything before this time is kept elsewhere.
-    pub fn log_kept(&self, time_ms: u64) {
+    /// Returns the last log entry that this host has archived, if it has archived any.
+    pub fn log_index(&self) -> Option<u64> {
+        Some(self.log_index.load(Ordering::Relaxed)).filter(|index| *index > 0)
+    }
+
+    /// Notes that the log is archived up to this entry, and so is everything before this time.
+    pub fn log_kept(&self, index: u64, time_ms: u64) {
+        self.log_index.store(index, Ordering::Relaxed);
         self.log_kept_at.get_or_create(&LOG).set(std::time::Duration::from_millis(time_ms).as_secs_f64());
     }
 

@@ -155,7 +155,7 @@ fn busy() -> String {
     }
     for kind in [BackupKind::Saved, BackupKind::Verified] {
         metrics.backup.set(kind, (1_800_000_000_000, 17), 508, 12_345);
-        metrics.backup.log_kept(1_800_000_000_000);
+        metrics.backup.log_kept(7, 1_800_000_000_000);
     }
     metrics.supervision.waiting_seconds.get_or_create(&[("thread", "apply")]).set(0.0);
     metrics.supervision.runtime_lag_seconds.get_or_create(&[("runtime", "raft")]).set(0.0);

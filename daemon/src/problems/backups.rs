@@ -1,9 +1,10 @@
-//! Backup jobs that have failed. Each is a problem from its first failure until it succeeds.
+//! Backup jobs that have failed and have not succeeded since, and servers whose `backup.conf` differs from that of the others.
 
-use crate::backup::Failure;
-use konsul_api::archive::BackupKind;
+use crate::backup::{Failure, cluster_destination, with_settings};
+use konsul_api::archive::{BackupKind, BackupServer};
 use konsul_api::cluster::Member;
 use konsul_api::problems::{Explanation, Problem, Reason, Severity};
+use konsul_state::{StateError, View};
 
 /// Returns one problem for each failure of a member.
 pub(super) fn failed_jobs(failures: Vec<(BackupKind, Failure)>, members: &[Member]) -> Vec<Problem> {
@@ -37,10 +38,106 @@ fn problem(kind: BackupKind, failure: Failure, host: &str) -> Problem {
     }
 }
 
+/// Compares the settings that the hosts of the members have reported.
+pub(super) fn settings(view: &View, members: &[Member]) -> Result<Vec<Problem>, StateError> {
+    let server = |member: &Member| BackupServer {
+        id: member.id,
+        node: member.name.clone(),
+        voter: member.voter,
+        ..BackupServer::default()
+    };
+    Ok(differences(&with_settings(view, members.iter().map(server))?))
+}
+
+fn differences(servers: &[BackupServer]) -> Vec<Problem> {
+    let of_server =
+        |server| [other_destination(server, servers), outdated_log(server), other_receiver(server, servers)];
+    servers.iter().flat_map(of_server).flatten().collect()
+}
+
+fn other_destination(server: &BackupServer, servers: &[BackupServer]) -> Option<Problem> {
+    let (wanted, model) = cluster_destination(servers).filter(|_| server.voter && !server.settings.own_copy)?;
+    let own = match &server.settings.destination {
+        Some(own) if own != wanted => format!("saves to {own}"),
+        None if server.must_report && (wanted.is_chosen() || !wanted.encryption.is_empty()) => {
+            "has reported no destination".to_owned()
+        }
+        Some(_) | None => return None,
+    };
+    let text = format!("{} lacks the backup settings of {}", server.node, model.node);
+    let cause = format!("{} {own}, but {} saves to {wanted}", server.node, model.node);
+    Some(of_server(server, "backup-destination", Reason::BackupSettingsDiffer, text, cause))
+}
+
+fn outdated_log(server: &BackupServer) -> Option<Problem> {
+    let both = server.settings.log.as_ref().zip(server.settings.destination.as_ref());
+    let (log, daily) = both.filter(|(log, daily)| log != daily)?;
+    let text = format!("{} archives the log with earlier settings", server.node);
+    let cause = format!("the log goes to {log}, but backups go to {daily}");
+    Some(of_server(server, "backup-outdated", Reason::BackupSettingsOutdated, text, cause))
+}
+
+fn other_receiver(server: &BackupServer, servers: &[BackupServer]) -> Option<Problem> {
+    let has_one =
+        |one: &&BackupServer| one.voter && one.settings.receiver.as_ref().is_some_and(|hash| !hash.is_empty());
+    let users =
+        |one: &&BackupServer| servers.iter().filter(|other| other.settings.receiver == one.settings.receiver).count();
+    // Of several maxima, the last one is returned.
+    let model = servers.iter().rev().filter(has_one).max_by_key(users)?;
+    let is_known = server.must_report || server.settings.receiver.is_some();
+    (server.voter && is_known && server.settings.receiver != model.settings.receiver).then(|| {
+        let text = format!("{} lacks the address for notifications of {}", server.node, model.node);
+        let cause = format!("messages that only {} can send do not reach that receiver", server.node);
+        of_server(server, "receiver", Reason::ReceiverDiffers, text, cause)
+    })
+}
+
+fn of_server(server: &BackupServer, subject: &str, reason: Reason, text: String, cause: String) -> Problem {
+    Problem {
+        name: server.node.clone(),
+        hosts: vec![server.node.clone()],
+        explanation: Explanation { cause, ..Explanation::default() },
+        ..Problem::new(format!("{subject}/{}", server.node), reason, Severity::Warning, text)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::problems::cluster::tests::status;
+    use konsul_api::archive::DEFAULT_DESTINATION;
+    use serde_json::json;
+
+    #[test]
+    fn a_voter_without_the_settings_of_the_others_is_a_problem_but_a_second_site_is_none() {
+        let bucket = json!({ "location": "s3://b", "encryption": "k" });
+        let plain = json!({ "location": "s3://b", "encryption": "" });
+        let local = json!({ "location": DEFAULT_DESTINATION, "encryption": "" });
+        // How n1 and n2 differ from n3.
+        for (change, expected) in [
+            (json!({}), vec![]),
+            (json!({ "destination": local }), vec!["backup-destination"]),
+            (json!({ "destination": plain }), vec!["backup-destination"]),
+            (json!({ "destination": local, "own_copy": true }), vec![]),
+            (json!({ "destination": local, "receiver": "", "voter": false }), vec![]),
+            (json!({ "log": plain }), vec!["backup-outdated"]),
+            (json!({ "receiver": "" }), vec!["receiver"]),
+            (json!({ "destination": null, "receiver": null }), vec!["backup-destination", "receiver"]),
+            (json!({ "destination": null, "receiver": null, "must_report": false }), vec![]),
+        ] {
+            let servers = [1, 2, 3].map(|id| {
+                let mut server = json!({ "id": id, "node": format!("n{id}"), "voter": true, "must_report": true,
+                                         "destination": bucket, "receiver": "r" });
+                if id < 3 {
+                    server.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
+                }
+                serde_json::from_value::<BackupServer>(server).unwrap()
+            });
+            let found: Vec<String> = differences(&servers).into_iter().map(|problem| problem.id).collect();
+            let of_host = |host| expected.iter().map(move |subject| format!("{subject}/{host}"));
+            assert_eq!(found, of_host("n1").chain(of_host("n2")).collect::<Vec<_>>(), "{change}");
+        }
+    }
 
     #[test]
     fn a_failed_job_is_a_problem_while_its_host_is_a_member() {

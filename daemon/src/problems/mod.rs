@@ -95,6 +95,7 @@ fn everything(view: &View, facts: &Facts, reported: &Reported) -> Result<Vec<Pro
     found.extend(settings::other_datacenters(&facts.datacenters));
     found.extend(cluster::backups(reported, times));
     found.extend(backups::failed_jobs(failures(view)?, &status.members));
+    found.extend(backups::settings(view, &status.members)?);
     found.extend(notifications.and_then(|record| cluster::messages(record.value, *now_ms)));
     found.extend(certificates.problems(&status.node.name, *now_ms));
     Ok(found)

@@ -1,5 +1,7 @@
 //! The jobs for backups with the settings of `backup.conf`, run by hand and as their units run them.
 
+mod damages;
+
 use crate::support::archives::put;
 use crate::support::wait::so;
 use crate::support::{Cluster, Node, ctl, konsulctl, wait_until};
@@ -34,7 +36,10 @@ impl<'n> Host<'n> {
     }
 
     pub(crate) fn configure(&self, settings: &str) {
-        let text = format!("KONSUL_BACKUP_TO = '{}'\n{settings}\n", self.destination().display());
+        self.write_settings(&format!("KONSUL_BACKUP_TO = '{}'\n{settings}\n", self.destination().display()));
+    }
+
+    fn write_settings(&self, text: &str) {
         fs::write(self.dir.join("backup.conf"), text).unwrap();
     }
 
@@ -62,7 +67,7 @@ impl<'n> Host<'n> {
         let word = |word: &str| if word == "TO" { self.destination() } else { word.into() };
         command.env("KONSUL_HTTP_ADDR", konsulctl::admin(self.node)).args(line.split(' ').map(word));
         command.env("CREDENTIALS_DIRECTORY", &self.dir).env("RUNTIME_DIRECTORY", &self.dir);
-        command.current_dir(&self.dir).stdin(Stdio::null());
+        command.env("XDG_STATE_HOME", &self.dir).current_dir(&self.dir).stdin(Stdio::null());
         command
     }
 
@@ -109,13 +114,71 @@ pub(crate) fn wait_problems(node: &Node, expected: &[&str]) -> Problems {
     })
 }
 
+/// Creates a private key, and returns its recipient.
+fn new_key(file: &Path) -> String {
+    let made = String::from_utf8(Command::new("age-keygen").arg("-o").arg(file).output().unwrap().stderr).unwrap();
+    made.trim().rsplit(' ').next().unwrap().to_owned()
+}
+
+#[test]
+fn an_extra_copy_changes_nothing_and_stays_encrypted_but_its_maker_can_roll_back_to_it() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let rollback = format!("snapshot rollback --cluster {}", node.status().unwrap().cluster_id);
+    let host = Host::new(&cluster, node, "");
+    host.done("snapshot follow --scheduled --once --to TO");
+    host.configure(&format!("KONSUL_BACKUP_OPTIONS=--recipient {}", new_key(&host.dir.join("key"))));
+    assert!(String::from_utf8_lossy(&host.run("doctor").stdout).contains("the log still goes to"));
+    host.done(SAVE);
+    wait_problems(node, &[&format!("backup-outdated/{}", node.name)]);
+    host.done("snapshot follow --scheduled --once --to TO");
+    host.done("snapshot report saved --service-result timeout");
+
+    let before = host.status();
+    assert_eq!(before["saved"]["destination"], before["destination"]);
+    put(node, "color", "blue");
+    fs::create_dir(host.dir.join("mine")).unwrap();
+    assert!(host.done("snapshot backup --to mine").contains(".kbs.age"));
+    assert!(!host.done("snapshot save --scheduled --report --no-encryption --to plain").contains(".kbs.age"));
+    host.done("snapshot verify --scheduled --report --newest mine --identity key");
+    let after = host.status();
+    for member in ["saved", "verified", "on_shelf", "failures", "destination", "restorable"] {
+        assert_eq!(before[member], after[member], "{member}");
+    }
+    wait_problems(node, &[&format!("backup-saved/{}", node.name)]);
+    host.done(&format!("{rollback} --dry-run --identity key"));
+    assert_eq!(host.run(&format!("{rollback} --dry-run")).status.code(), Some(3), "no key of the host opens a backup");
+
+    put(node, "color", "red");
+    for place in ["TO", "mine"] {
+        let tested: Value =
+            serde_json::from_str(&host.done(&format!("--json snapshot verify --scheduled --newest {place}"))).unwrap();
+        assert!(
+            tested["archive"]["index"].is_u64() && tested["took_ms"].is_u64() && tested["digest"].is_string(),
+            "{tested}"
+        );
+    }
+    host.done(&format!("{rollback} --from mine"));
+    assert_eq!(konsulctl::done(node, "kv get color"), "blue");
+
+    // Not even root can read a directory as a file.
+    fs::remove_file(host.dir.join("backup.conf")).unwrap();
+    fs::create_dir(host.dir.join("backup.conf")).unwrap();
+    let is_refused =
+        |line: &str| String::from_utf8_lossy(&host.run(line).stderr).contains("which sets the destination");
+    assert!(
+        is_refused("snapshot backup --dry-run") && !is_refused("snapshot backup --dry-run --to /var/lib/konsul-backup")
+    );
+    let output = host.run("snapshot backup --to TO");
+    assert!(output.status.success() && String::from_utf8_lossy(&output.stderr).contains("not encrypted"), "{output:?}");
+}
+
 #[test]
 fn secured_backups_are_encrypted_tested_without_the_key_and_restored_on_an_empty_host() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let key = cluster.dir.join("key.txt");
-    let made = String::from_utf8(Command::new("age-keygen").arg("-o").arg(&key).output().unwrap().stderr).unwrap();
-    let recipient = made.trim().rsplit(' ').next().unwrap();
+    let recipient = new_key(&key);
     let host = Host::new(&cluster, node, &format!("KONSUL_BACKUP_OPTIONS=--recipient {recipient}"));
     put(node, "db/password", "first");
     assert!(host.done("snapshot backup").contains("verified by a test restore, and encrypted"));

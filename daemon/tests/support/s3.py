@@ -1,6 +1,7 @@
 """Serves S3 with an empty bucket "backups" on a free port of 127.0.0.1, or of the address that is given, and refuses every request that is not signed well.
 
 Prints one line of JSON when it is ready, and for each "list" on standard input the objects; ends with its input.
+The commands "delete KEY", "truncate KEY" and "flip KEY" damage an object.
 """
 
 import json
@@ -46,4 +47,13 @@ for line in sys.stdin:
     if line.strip() == "list":
         objects = s3.list_objects_v2(Bucket="backups").get("Contents", [])
         print(json.dumps({thing["Key"]: thing["Size"] for thing in objects}), flush=True)
+    elif line.strip():
+        damage, name = line.split()
+        if damage == "delete":
+            s3.delete_object(Bucket="backups", Key=name)
+        else:
+            body = s3.get_object(Bucket="backups", Key=name)["Body"].read()
+            end = {"truncate": b"", "flip": bytes([body[-1] ^ 1])}[damage]
+            s3.put_object(Bucket="backups", Key=name, Body=body[:-1] + end)
+        print("done", flush=True)
 server.stop()

@@ -3,16 +3,27 @@
 use super::finding::{AS_ROOT, Finding, ok, problem, unknown, warning};
 use crate::{
     backup_conf::{Access, BACKUP_OWN_COPY, BackupConf, FILE},
-    cmd::snapshot::{DEFAULT_PLACE, Location, Recipients, Span, is_nearly_full, mistakes, span_in},
+    cmd::snapshot::{DEFAULT_PLACE, Inventory, Location, Recipients, Span, is_nearly_full, mistakes},
     context::Context,
     duration::now_ms,
     output,
 };
-use konsul_api::{cluster::ClusterStatus, time::rfc3339};
+use konsul_api::{
+    archive::{BackupKind, BackupStatus},
+    cluster::ClusterStatus,
+    time::rfc3339,
+};
+use std::time::Duration;
 
 const CHECK: &str = "backups";
 /// If the log ends earlier than this although the cluster has written since, the service does not keep it.
 const LATE_MS: u64 = 10 * 60 * 1000;
+/// Requests to a bucket are repeated for minutes.
+const LIST_TIMEOUT: Duration = Duration::from_secs(20);
+/// The services get directories of their own in these places, which end with them.
+const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
+const RESTART: &str = "run: sudo systemctl restart konsul-archive";
+const RUNBOOK: &str = "see the runbook backup-restore.md";
 
 /// The advice if the service does not keep the log although the disk has room.
 const STOPPED: &str = "run: systemctl start konsul-archive; for the reason, see: journalctl --unit konsul-archive";
@@ -24,11 +35,13 @@ fn destination(conf: &BackupConf) -> Location {
     Location::configured(conf).unwrap_or_else(|| Location::Path(DEFAULT_PLACE.into()))
 }
 
-/// Reports the period of which every moment can be restored from the directory of this host. Returns `None` if there is no directory, or no
+/// Reports the period of which every moment can be restored from the destination of this host. Returns `None` if there is no directory, or no
 /// cluster yet.
 pub(super) async fn moments(conf: &BackupConf, context: &Context) -> Option<Finding> {
     let destination = destination(conf);
-    let dir = destination.path().filter(|dir| dir.exists())?;
+    if destination.path().is_some_and(|dir| !dir.exists()) {
+        return None;
+    }
     let mut status: ClusterStatus = context.client.get("/v1/cluster/status").await.ok()?;
     if status.cluster_id.is_empty() {
         return None;
@@ -46,12 +59,41 @@ pub(super) async fn moments(conf: &BackupConf, context: &Context) -> Option<Find
             remedy,
         ));
     }
-    let span = match span_in(dir, &status.cluster_id) {
-        Ok(span) => span,
-        Err(error) => return Some(unknown(CHECK, format!("{error:#}"), AS_ROOT)),
+    // Without the permission for the reports, the files still show the period.
+    let told: BackupStatus = context.client.get("/v1/cluster/backup?stale").await.unwrap_or_default();
+    if let Some(finding) = of_reports(conf, &told, &status.node.name) {
+        return Some(finding);
+    }
+    let list = Box::pin(Inventory::list(&destination, &status.cluster_id, context));
+    let inventory = match tokio::time::timeout(LIST_TIMEOUT, list).await {
+        Ok(Ok(inventory)) => inventory,
+        Ok(Err(error)) if destination.path().is_some() => return Some(unknown(CHECK, format!("{error:#}"), AS_ROOT)),
+        Ok(Err(error)) => return Some(warning(CHECK, format!("{error:#}"), RUNBOOK)),
+        Err(_) => return Some(warning(CHECK, format!("{destination} does not answer"), RUNBOOK)),
     };
-    let remedy = if is_nearly_full(dir) { FULL } else { STOPPED };
+    let span = match inventory.as_ref().map(Inventory::listed_span).transpose() {
+        Ok(span) => span.flatten(),
+        Err(error) => return Some(problem(CHECK, format!("{error:#}"), RUNBOOK)),
+    };
+    // All hosts see the same bucket.
+    status.leader = status.leader.filter(|_| destination.path().is_some());
+    let remedy = if destination.path().is_some_and(is_nearly_full) { FULL } else { STOPPED };
     Some(judged(span, &status, now_ms(), remedy))
+}
+
+/// Returns what the list of files would not show: a service with earlier settings, or a test that has failed.
+fn of_reports(conf: &BackupConf, told: &BackupStatus, node: &str) -> Option<Finding> {
+    let wanted = destination(conf).reported(&Recipients::configured(conf));
+    let running = told.settings_of(node).and_then(|own| own.log.as_ref());
+    if let Some(running) = running.filter(|running| conf.access == Access::Read && **running != wanted) {
+        return Some(problem(CHECK, format!("the log still goes to {running}, but {FILE} says {wanted}"), RESTART));
+    }
+    let failure = told.failure(BackupKind::Verified)?;
+    Some(warning(
+        CHECK,
+        format!("it is unknown what can be restored: the weekly test on {} has failed", failure.node),
+        RUNBOOK,
+    ))
 }
 
 /// Judges the period on the leader, or on a follower. `remedy` is the advice if the leader does not keep the log.
@@ -92,7 +134,17 @@ pub(super) fn settings(conf: &BackupConf) -> Vec<Finding> {
         Access::Denied => vec![unknown(CHECK, format!("this user may not read {FILE}"), AS_ROOT)],
         Access::Read => {
             let wrong = mistakes(conf).into_iter().map(|mistake| problem(CHECK, format!("{FILE}: {mistake}"), REMEDY));
-            wrong.chain([ok(CHECK, format!("backups go to {}", destination(conf)))]).collect()
+            let to = destination(conf);
+            let found = if to.path().is_some_and(|dir| TEMPORARY.iter().any(|temporary| dir.starts_with(temporary))) {
+                problem(
+                    CHECK,
+                    format!("{FILE}: {to} is a temporary directory, in which the services keep nothing"),
+                    REMEDY,
+                )
+            } else {
+                ok(CHECK, format!("backups go to {to}"))
+            };
+            wrong.chain([found]).collect()
         }
     }
 }
@@ -150,7 +202,8 @@ mod tests {
         let status = serde_json::json!({"cluster_id": "c", "node": node, "leader": null, "has_quorum": true, "members": [],
             "failure_tolerance": 0, "healthy": true});
         let status: ClusterStatus = serde_json::from_value(status).expect("a status");
-        let judged = |last, now_ms| judged(Some(Span { from_ms: 0, until_ms: 1, last }), &status, now_ms, FULL);
+        let judged =
+            |last, now_ms| judged(Some(Span { from_ms: 0, until_ms: 1, first: 0, last }), &status, now_ms, FULL);
         assert_eq!(judged(8, LATE_MS).remedy, None);
         assert_eq!(judged(9, LATE_MS + 2).remedy, None);
         assert_eq!(judged(8, LATE_MS + 2).remedy.as_deref(), Some(FULL));
@@ -162,6 +215,7 @@ mod tests {
         for (bytes, is_named) in [
             (&b"KONSUL_BACKUP_TO=/mnt\r\n"[..], false),
             (b"\xef\xbb\xbfKONSUL_BACKUP_TO=/mnt\n", true),
+            (b"KONSUL_BACKUP_TO=/var/tmp/backups\n", true),
             (b"export KONSUL_BACKUP_TO=/mnt\n", true),
             (b"\xff\xfeK\0=\0", true),
         ] {

@@ -15,6 +15,7 @@ mod test_socket;
 
 use crate::{
     backup_conf::{Access, BackupConf, FILE, NOTIFY_TO},
+    cmd::host_settings,
     context::Context,
     duration::now_ms,
     exit::{Exit, unmet},
@@ -119,6 +120,7 @@ pub(crate) async fn run(args: &Notify, context: &Context) -> anyhow::Result<Exit
     let listener = test_socket::listen()?;
     tokio::select! {
         never = test_socket::serve(listener, &settings) => match never {},
+        never = Box::pin(host_settings::report_receiver(conf.receiver_hash(), context)) => match never {},
         never = Box::pin(observe(&settings, context)) => match never {},
     }
 }

@@ -4,9 +4,13 @@
 //! Encryption needs only public recipients. Decrypted bytes go to a file without a name, and are used only after `age` has verified all of
 //! them.
 
-use super::format::{self, Format};
+use super::{
+    copy_key,
+    format::{self, Format},
+};
 use crate::{
     backup_conf::{BACKUP_OPTIONS, BackupConf},
+    checksum::short_hash,
     cmd::precondition,
     exit::{Exit, Stopped, unmet},
     file::Scratch,
@@ -38,6 +42,9 @@ pub(crate) struct Recipients {
     /// Encrypt for the recipients in this file; may be repeated
     #[arg(long = "recipients-file", value_name = "FILE")]
     files: Vec<PathBuf>,
+    /// Do not encrypt, although /etc/konsul/backup.conf names recipients
+    #[arg(long, conflicts_with_all = ["recipients", "files"])]
+    no_encryption: bool,
 }
 
 /// The key that decrypts an archive.
@@ -123,7 +130,25 @@ impl Recipients {
 
     /// Returns the recipients of everything that is written to a backup destination: these, or else those of the daily backup.
     pub(super) fn or_configured(&self) -> anyhow::Result<Self> {
-        if self.is_nobody() { Self::intended(&BackupConf::read()) } else { Ok(self.clone()) }
+        if self.is_unspecified() { Self::intended(&BackupConf::read()) } else { Ok(self.clone()) }
+    }
+
+    /// Returns whether the command line leaves the encryption to the settings.
+    pub(super) fn is_unspecified(&self) -> bool {
+        self.is_nobody() && !self.no_encryption
+    }
+
+    pub(super) fn add(&mut self, recipient: String) {
+        self.recipients.push(recipient);
+    }
+
+    /// Returns a hash by which servers compare their recipients, or an empty text without any. A file counts by its name.
+    pub(super) fn hash(&self) -> String {
+        let files = self.files.iter().map(|file| file.display().to_string());
+        let mut all: Vec<String> = self.recipients.iter().cloned().chain(files).collect();
+        all.sort();
+        all.dedup();
+        if all.is_empty() { String::new() } else { short_hash(&all.join("\n"), 8) }
     }
 
     /// Like `configured`, but a mistyped option for encryption is an error, so that nothing is written in plain form.
@@ -296,7 +321,9 @@ impl Readable {
         }
         let Some(identity) = &identity.identity else {
             let text = format!("{} is encrypted: use --identity FILE with the identity that decrypts it", self.name);
-            return Err(unmet(text));
+            let Some(key) = copy_key::path().filter(|key| key.exists()) else { return Err(unmet(text)) };
+            // That key only opens extra copies, so its failure says nothing about the file.
+            return self.decrypted(&Identity { identity: Some(key) }).map_err(|_| unmet(text));
         };
         let plain = Scratch::create()?;
         let mut command = Command::new(PROGRAM);

@@ -5,11 +5,10 @@ use super::{
     prune::{self, Fate},
     retention::Keep,
     save::{self, Save, Saved},
-    scheduled_node::Outcome,
     verify::{self, Verify},
 };
 use crate::{
-    backup_conf::{BACKUP_TO, BackupConf, FILE},
+    backup_conf::{BackupConf, FILE},
     cmd::precondition,
     context::Context,
     exit::{Exit, unmet, usage},
@@ -22,9 +21,9 @@ use std::path::Path;
 #[derive(Debug, clap::Args)]
 #[command(args_override_self = true)]
 pub(crate) struct Backup {
-    /// Backup destination: a directory or `s3://bucket/prefix`
-    #[arg(long, value_name = "WHERE", default_value_t = Location::usual())]
-    to: Location,
+    /// Backup destination: a directory or `s3://bucket/prefix` [default: as in /etc/konsul/backup.conf, or /var/lib/konsul-backup]
+    #[arg(long, value_name = "WHERE")]
+    to: Option<Location>,
     #[command(flatten)]
     recipients: Recipients,
     #[command(flatten)]
@@ -44,8 +43,7 @@ pub(crate) struct Backup {
     konsuld: Konsuld,
 }
 
-pub(super) async fn run(mut backup: Backup, context: &Context) -> anyhow::Result<Exit> {
-    backup.recipients = backup.recipients.or_configured()?;
+pub(super) async fn run(backup: Backup, context: &Context) -> anyhow::Result<Exit> {
     let cluster_id = backup.check(context).await?;
     if backup.dry_run {
         backup.show_plan(&cluster_id, context).await?;
@@ -56,7 +54,7 @@ pub(super) async fn run(mut backup: Backup, context: &Context) -> anyhow::Result
         backup.verify(&saved, context).await?;
     }
     if let Some(keep) = backup.rules() {
-        let fates = prune::thin_out(&backup.to, keep, false, context.output).await;
+        let fates = prune::thin_out(&backup.to(), keep, false, context.output).await;
         let fates =
             fates.map_err(|error| anyhow!("the backup was saved, but older ones were not removed: {error:#}"))?;
         show(&fates, false, context)?;
@@ -65,13 +63,17 @@ pub(super) async fn run(mut backup: Backup, context: &Context) -> anyhow::Result
 }
 
 impl Backup {
+    fn to(&self) -> Location {
+        self.to.clone().unwrap_or_else(Location::usual)
+    }
+
     /// Returns the retention rules, or `None` to keep everything.
     fn rules(&self) -> Option<Keep> {
         match (self.keep_all, self.keep.is_nothing()) {
             (true, _) => None,
             // The service removes old archives there, by rules that may keep more than these.
-            (false, true) if self.to.path() == Some(Path::new(DEFAULT_PLACE)) => None,
-            (false, true) if Location::configured(&BackupConf::of_file()).as_ref() == Some(&self.to) => None,
+            (false, true) if self.to().path() == Some(Path::new(DEFAULT_PLACE)) => None,
+            (false, true) if Location::configured(&BackupConf::of_file()).as_ref() == Some(&self.to()) => None,
             (false, true) => Some(Keep::usual()),
             (false, false) => Some(self.keep),
         }
@@ -79,18 +81,20 @@ impl Backup {
 
     /// Returns the id of the cluster, if a backup can be made now.
     async fn check(&self, context: &Context) -> anyhow::Result<String> {
-        let encrypted = !self.recipients.is_nobody();
+        let encrypted = !self.recipients.or_configured()?.is_nobody();
         if self.identity.is_given() && !encrypted {
             return Err(usage("--identity is only for encrypted archives: add --recipient"));
         }
-        if !encrypted && self.to == Location::usual() && BackupConf::read().is_hidden() {
+        if !encrypted && self.to.is_none() && BackupConf::read().is_hidden() {
             let user = precondition::user();
             return Err(unmet(format!(
-                "{user} may not read {FILE}, which sets the destination and the encryption; run this with sudo, or set \
-                 {BACKUP_TO} in the environment"
+                "{user} may not read {FILE}, which sets the destination and the encryption; run this with sudo, or \
+                 name a destination with --to"
             )));
         }
-        if let Some(dir) = self.to.path() {
+        // The settings may have an invalid address.
+        self.to().to_string().parse::<Location>().map_err(usage)?;
+        if let Some(dir) = self.to().path() {
             precondition::room(dir, self.room, "--to")?;
         }
         self.identity.check("omit --identity")?;
@@ -101,24 +105,24 @@ impl Backup {
     }
 
     async fn show_plan(&self, cluster_id: &str, context: &Context) -> anyhow::Result<()> {
-        let encrypted = !self.recipients.is_nobody();
+        let encrypted = !self.recipients.or_configured()?.is_nobody();
         let plan =
-            json!({ "cluster_id": cluster_id, "to": self.to.to_string(), "verify": true, "encrypted": encrypted });
+            json!({ "cluster_id": cluster_id, "to": self.to().to_string(), "verify": true, "encrypted": encrypted });
         context.output.step("plan", &plan, || {
             let encrypt = if encrypted { ", encrypt it" } else { "" };
             format!(
                 "would save cluster {cluster_id} to {}, restore it as a test{encrypt}, and report it to the cluster",
-                self.to
+                self.to()
             )
         })?;
         match self.rules() {
-            Some(keep) => show(&prune::thin_out(&self.to, keep, true, context.output).await?, true, context),
+            Some(keep) => show(&prune::thin_out(&self.to(), keep, true, context.output).await?, true, context),
             None => Ok(()),
         }
     }
 
     async fn save(&self, context: &Context) -> anyhow::Result<Saved> {
-        let save = Save::to_shelf(self.to.clone(), self.recipients.clone(), true, self.konsuld.clone());
+        let save = Save::to_shelf(self.to(), self.recipients.clone(), true, self.konsuld.clone());
         let saved = save::archive(&save, context).await?.done()?;
         context.output.step("save", &saved, || saved.in_words())?;
         Ok(saved)
@@ -130,7 +134,7 @@ impl Backup {
         let (identity, konsuld) = (self.identity.clone(), self.konsuld.clone());
         let verify = Verify { file: Some(file), report: true, identity, konsuld, ..Verify::default() };
         let bad = || format!("{} was saved, but it cannot be restored: do not rely on it", saved.file);
-        let verified = verify::archive(&verify, context).await.and_then(Outcome::done).with_context(bad)?;
+        let verified = verify::archive(&verify, context).await.with_context(bad)?;
         context.output.step("verify", &verified, || verify::in_words(&verified))
     }
 }

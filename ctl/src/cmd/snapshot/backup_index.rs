@@ -1,9 +1,8 @@
 //! Archives of one cluster in a place, and the log that continues them, identified by the names of the files.
 
 use super::backup_location::{self, Segment, Shelved};
-use crate::duration::now_ms;
 use konsul_api::{epoch::are_rivals, time::rfc3339};
-use std::{collections::BTreeSet, path::Path};
+use std::collections::BTreeSet;
 
 /// The clocks of successive leaders may have differed by this much, so segments up to this much later are read in any case.
 const SLACK_MS: u64 = 2 * 3600 * 1000;
@@ -46,13 +45,10 @@ pub(super) struct Log<'k> {
 pub(crate) struct Span {
     pub(crate) from_ms: u64,
     pub(crate) until_ms: u64,
+    /// The log index of the archive with which the period begins.
+    pub(crate) first: u64,
     /// The last log entry of the period.
     pub(crate) last: u64,
-}
-
-/// Returns the period of which this directory contains every moment of the cluster.
-pub(crate) fn span_in(dir: &Path, cluster: &str) -> anyhow::Result<Option<Span>> {
-    Ok(BackupIndex::of(backup_location::all_in(dir)?, cluster, now_ms()).span())
 }
 
 /// Returns the ids of the clusters that have archives.
@@ -177,7 +173,7 @@ impl BackupIndex {
         let oldest = self.archives.iter().take_while(is_whole).last()?;
         let until_ms = self.behind(oldest, Wanted::Index(u64::MAX)).segments.last()?.until_ms;
         // The name of the archive contains only whole seconds.
-        Some(Span { from_ms: oldest.created_ms() + 1000, until_ms, last: end })
+        Some(Span { from_ms: oldest.created_ms() + 1000, until_ms, first: oldest.index, last: end })
     }
 }
 

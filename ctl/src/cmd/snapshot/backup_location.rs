@@ -1,11 +1,11 @@
 //! A shelf contains archives in a directory or a bucket: `<cluster>/e<epoch>/base/<index>-<time>-<id>.kbs[.age]`. Beside them is the log:
 //! `log/<first>-<last>-<time>-<id>.kls[.age]`, with older segments combined in files `….kls.tgz`. The names are sufficient to list and to
-//! prune.
+//! prune. The id is followed by a [`Stamp`].
 
-use super::{age, location::Location};
+use super::{age, location::Location, stamp::Stamp};
 use crate::{
     context::Context,
-    exit::Exit,
+    exit::{Exit, unmet},
     output::{self, Cell, Output},
 };
 use anyhow::Context as _;
@@ -29,6 +29,8 @@ const SUFFIX: &str = ".kbs";
 const SEGMENT_SUFFIX: &str = ".kls";
 /// Follows the id in the name of the archive that a rollback saves first.
 const BEFORE_ROLLBACK: &str = "-before-rollback";
+/// Follows the id in the name of a segment that continues another one. So a lost file differs from a time in which no log was archived.
+const CONTINUES: &str = "-next";
 /// The mode of new directories: archives contain all keys.
 const MODE: u32 = 0o700;
 /// Suffix of a file with many segments. Programs that do not support bundles ignore it.
@@ -62,9 +64,15 @@ impl Segment {
     pub(super) fn bundled_until(&self, last: &Segment) -> Option<String> {
         let (dir, file) = self.name.rsplit_once('/')?;
         let (first, _) = file.split_once('-')?;
-        let (_, rest) = last.name.rsplit_once('/')?.1.split_once('-')?;
-        let rest = rest.strip_suffix(age::SUFFIX).unwrap_or(rest).strip_suffix(SEGMENT_SUFFIX)?;
-        Some(format!("{dir}/{first}-{rest}{BUNDLE_SUFFIX}"))
+        let time = last.name.rsplit_once('/')?.1.split('-').nth(2)?;
+        let continues = if self.continues() { CONTINUES } else { "" };
+        Some(format!("{dir}/{first}-{:020}-{time}-{}{continues}{BUNDLE_SUFFIX}", last.last, last.id))
+    }
+
+    /// Returns whether the destination had the preceding segment when this one was written.
+    pub(super) fn continues(&self) -> bool {
+        // An earlier version gives a bundle the whole end of its last segment's name.
+        self.name.contains(CONTINUES) && !(self.is_bundle() && Stamp::in_name(&self.name).is_some())
     }
 }
 
@@ -114,7 +122,7 @@ pub(super) struct Shelved {
     created: String,
     /// The first digits of the archive's id.
     id: String,
-    bytes: u64,
+    pub(super) bytes: u64,
     #[serde(skip)]
     pub(super) day: NaiveDate,
 }
@@ -134,8 +142,34 @@ pub(super) fn before_rollback(name: &str) -> String {
     name.replacen(SUFFIX, &format!("{BEFORE_ROLLBACK}{SUFFIX}"), 1)
 }
 
+/// Marks this name as that of a segment which continues another one.
+pub(super) fn continuing(name: &str) -> String {
+    name.replacen(SEGMENT_SUFFIX, &format!("{CONTINUES}{SEGMENT_SUFFIX}"), 1)
+}
+
+/// Adds the stamp to the name of an archive or a segment.
+pub(super) fn stamped(name: &str, stamp: &Stamp) -> String {
+    let (start, end) = name.split_at(name.find(BEFORE_ROLLBACK).or_else(|| name.find('.')).unwrap_or(name.len()));
+    format!("{start}-{stamp}{end}")
+}
+
+/// Returns whether systemd deletes this directory when the service ends. `mounts` is the text of `/proc/self/mountinfo`.
+fn is_private_tmp(dir: &Path, mounts: &str) -> bool {
+    let roots_and_targets = mounts.lines().filter_map(|line| line.split(' ').nth(3).zip(line.split(' ').nth(4)));
+    let mount = roots_and_targets.filter(|(_, target)| dir.starts_with(target)).max_by_key(|(_, target)| target.len());
+    mount.is_some_and(|(root, _)| {
+        root.split_once("/systemd-private-").is_some_and(|(_, unit)| unit.contains("-konsul-"))
+    })
+}
+
 /// Returns the path for an archive with this name, and creates its directory. Other users get no access to it, whatever the umask is.
 pub(super) fn file(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
+    if fs::read_to_string("/proc/self/mountinfo").is_ok_and(|mounts| is_private_tmp(dir, &mounts)) {
+        return Err(unmet(format!(
+            "{} is deleted when this service ends; name another directory in KONSUL_BACKUP_TO",
+            dir.display()
+        )));
+    }
     let file = dir.join(name);
     let home = file.parent().unwrap_or(dir);
     DirBuilder::new().recursive(true).mode(MODE).create(dir).with_context(|| format!("make {}", dir.display()))?;
@@ -184,7 +218,7 @@ impl Shelved {
 /// Returns name and size of every file.
 async fn everything(place: &Location, output: Output) -> anyhow::Result<Vec<(String, u64)>> {
     Ok(match place {
-        Location::Path(dir) => files(dir)?,
+        Location::Path(dir) => files(dir, output)?,
         Location::Bucket(address) => super::bucket::Bucket::open(address, output).await?.list().await?,
     })
 }
@@ -192,11 +226,6 @@ async fn everything(place: &Location, output: Output) -> anyhow::Result<Vec<(Str
 /// Returns all files of a place: the archives by cluster, the newest first, and the segments in the order of the log.
 pub(super) async fn all(place: &Location, output: Output) -> anyhow::Result<(Vec<Shelved>, Vec<Segment>)> {
     Ok(sorted(place, everything(place, output).await?))
-}
-
-/// Returns all files of a directory.
-pub(super) fn all_in(dir: &Path) -> anyhow::Result<(Vec<Shelved>, Vec<Segment>)> {
-    Ok(sorted(&Location::Path(dir.to_owned()), files(dir)?))
 }
 
 /// Parses and sorts the names of the files.
@@ -238,13 +267,22 @@ pub(super) async fn archives(place: &Location, output: Output) -> anyhow::Result
 }
 
 /// Returns name and size of every file of a shelf.
-fn files(dir: &Path) -> anyhow::Result<Vec<(String, u64)>> {
+fn files(dir: &Path, output: Output) -> anyhow::Result<Vec<(String, u64)>> {
     let mut found = Vec::new();
-    for cluster in entries(dir)?.into_iter().filter(|path| path.is_dir()) {
+    for cluster in entries(dir)?.into_iter().filter(|path| path.is_dir() && !path.ends_with("lost+found")) {
+        // Root may have copied the backups of another cluster here. That must not stop those of this one.
+        if fs::read_dir(&cluster).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
+            output.warn(&format!("Note: {} is left out, because this user may not read it", cluster.display()));
+            continue;
+        }
         for epoch in entries(&cluster)? {
             for kind in ["base", "log"].map(|kind| epoch.join(kind)).into_iter().filter(|path| path.is_dir()) {
                 for file in entries(&kind)? {
-                    let bytes = fs::metadata(&file).with_context(|| format!("read {}", file.display()))?.len();
+                    let bytes = match fs::metadata(&file) {
+                        // Another job has renamed or removed it.
+                        Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                        found => found.with_context(|| format!("read {}", file.display()))?.len(),
+                    };
                     // `snapshot save` writes only names that are UTF-8.
                     found.extend(
                         file.strip_prefix(dir).ok().and_then(Path::to_str).map(|name| (name.to_owned(), bytes)),
@@ -297,6 +335,28 @@ pub(super) async fn list(place: &Location, context: &Context) -> anyhow::Result<
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_temporary_directories_of_a_service_are_recognized() {
+        let mounts = "1 0 8:1 / / rw\n2 1 8:1 /var/tmp/systemd-private-1f-konsul-backup.service-x/tmp /var/tmp rw\n\
+                      3 2 8:2 / /var/tmp/disk rw\n";
+        let found = ["/var/tmp/b", "/var/tmp2", "/var/tmp/disk/b"].map(|dir| is_private_tmp(Path::new(dir), mounts));
+        assert_eq!(found, [true, false, false]);
+    }
+
+    #[test]
+    fn a_stamp_changes_neither_the_id_nor_the_end_of_a_name() {
+        let stamp = Stamp::in_name("9xab").expect("a stamp");
+        let archive = stamped(&before_rollback("c/e0/base/7-20261220T140000Z-1b.kbs.age"), &stamp);
+        assert_eq!(archive, "c/e0/base/7-20261220T140000Z-1b-9xab-before-rollback.kbs.age");
+        let segment = stamped(&continuing("c/e0/log/8-9-20261220T140000Z-2c.kls"), &stamp);
+        let (archives, segments) = sorted(&Location::Path("b".into()), vec![(archive, 9), (segment, 9)]);
+        assert_eq!((archives[0].id.as_str(), segments[0].id.as_str()), ("1b", "2c"));
+        assert_eq!(Stamp::in_name(&segments[0].name), Some(stamp));
+        assert!(
+            segments[0].bundled_until(&segments[0]).expect("a name").ends_with("9-20261220T140000Z-2c-next.kls.tgz")
+        );
+    }
 
     #[test]
     fn a_server_cannot_choose_where_an_archive_goes() {

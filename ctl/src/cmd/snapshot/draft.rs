@@ -1,7 +1,8 @@
 //! An archive that is still incomplete or unverified. Afterwards it gets its name, or is copied to its destination.
 
-use super::{Location, age::Readable, backup_location};
+use super::{Location, age::Readable, backup_location, stamp::Stamp};
 use crate::{
+    checksum::Checksum,
     file::{Destination, Scratch, Stream, WholeFile},
     output::{Output, ReaderGone},
 };
@@ -82,6 +83,21 @@ impl Draft {
             Self::Stream { scratch, to } => Ok(Readable::scratch(to.name(), scratch.again()?)),
             Self::Bucket { scratch, name, .. } => Ok(Readable::scratch(name.clone(), scratch.again()?)),
         }
+    }
+
+    /// Adds the size and the checksum of the complete content to the generated name.
+    pub(super) fn stamped(mut self) -> anyhow::Result<Self> {
+        let stamp = Stamp::of(Checksum::of_file(&self.readable()?.path())?);
+        match &mut self {
+            Self::File { file, path } => {
+                let name = backup_location::stamped(&path.file_name().unwrap_or_default().to_string_lossy(), &stamp);
+                path.set_file_name(name);
+                file.set_path(path.clone());
+            }
+            Self::Bucket { name, .. } => *name = backup_location::stamped(name, &stamp),
+            Self::Stream { .. } => {}
+        }
+        Ok(self)
     }
 
     /// Moves the archive to its destination, and returns that place.

@@ -42,7 +42,7 @@ pub(crate) struct Follow {
     /// Destination of the log and the backups: a directory or `s3://bucket/prefix`
     #[arg(long, value_name = "WHERE")]
     to: Location,
-    /// For a service on every node: act only while the answering node leads, and report failures to the cluster
+    /// For a service on every node: act only while the answering node leads or acts for the leader, and report failures to the cluster
     #[arg(long)]
     scheduled: bool,
     /// Interval at which the log is written, at most 1m. If all hosts are lost, newer writes are lost
@@ -67,6 +67,8 @@ struct NotItsTurn(String);
 struct Waiting {
     facts: SegmentFacts,
     file: Scratch,
+    /// Whether it continues a segment, and not an archive.
+    continues: bool,
 }
 
 /// The state of the two halves. One reads from the node, and the other writes to the place of the backups, however slow that is.
@@ -91,7 +93,7 @@ struct Follower<'f> {
 }
 
 pub(super) async fn run(args: &Follow, context: &Context) -> anyhow::Result<Exit> {
-    let args = &Follow { recipients: args.recipients.or_configured()?, ..args.clone() };
+    let args = &Follow { recipients: args.to.recipients(&args.recipients, context.output)?, ..args.clone() };
     let follower = Follower {
         args,
         context,
@@ -113,7 +115,7 @@ pub(super) async fn run(args: &Follow, context: &Context) -> anyhow::Result<Exit
             let pause = args.every.saturating_mul(2).clamp(PAUSE, REPORT_MAX);
             tokio::select! {
                 refused = follower.ask() => return Err(refused),
-                never = Box::pin(follower.health.report(pause, context)), if args.scheduled => match never {},
+                never = Box::pin(follower.health.report(pause, context)), if args.scheduled && !args.to.is_extra() => match never {},
                 () = stop.asked() => {}
             }
         }
@@ -144,7 +146,7 @@ pub(super) async fn run(args: &Follow, context: &Context) -> anyhow::Result<Exit
         }
     };
     let done = tokio::try_join!(request, keep);
-    if let Some(error) = done.as_ref().err().filter(|error| follower.needs_new_keys(error)) {
+    if let Some(error) = done.as_ref().err().filter(|error| follower.needs_new_keys(error) && !args.to.is_extra()) {
         report::tell_failure(BackupKind::Log, Some(error), context).await;
     }
     done.map(|_| Exit::Done)
@@ -193,12 +195,25 @@ impl Follower<'_> {
         Ok(())
     }
 
+    /// Fails if another host archives the log.
+    async fn check_turn(&self) -> anyhow::Result<()> {
+        let Follow { to, recipients, .. } = self.args;
+        self.health.announce(to, recipients, self.context).await?;
+        let other = scheduled_node::other_host(BackupKind::Log, to, self.context).await?;
+        other.map_or(Ok(()), |why| Err(NotItsTurn(why).into()))
+    }
+
+    /// Returns whether this is the archived log of the cluster, and no further copy.
+    async fn is_of_cluster(&self) -> anyhow::Result<bool> {
+        let destination = report::known_here(self.context).await?.destination;
+        Ok(destination.is_none_or(|at| at.location == self.args.to.reported_name())
+            && !report::is_second_copy(self.context).await?)
+    }
+
     /// Requests the next segment. Returns whether there may be more.
     async fn next(&self, every: Duration) -> anyhow::Result<bool> {
-        if self.args.scheduled
-            && let Some(why) = scheduled_node::leaders(self.context).await?
-        {
-            return Err(NotItsTurn(why).into());
+        if self.args.scheduled {
+            Box::pin(self.check_turn()).await?;
         }
         if self.queue.borrow().len() >= WAITING_MAX {
             sleep(PAUSE).await;
@@ -212,8 +227,8 @@ impl Follower<'_> {
             self.position.replace(Some(found));
             return Ok(true);
         };
-        // The metric is about the log of the leader, which a second copy must not hide.
-        let kept = if report::is_second_copy(self.context).await? { 0 } else { self.kept.get() };
+        // The metric is about the log of the cluster, which a second copy must not hide.
+        let kept = if self.is_of_cluster().await? { self.kept.get() } else { 0 };
         let next = at.next(kept, every, self.context).await?;
         self.health.reading.clear();
         match next {
@@ -225,7 +240,7 @@ impl Follower<'_> {
             }
             Next::Segment(facts, file) => {
                 self.position.replace(Some(Position::behind(&facts)));
-                self.queue.borrow_mut().push_back(Waiting { facts: *facts, file });
+                self.queue.borrow_mut().push_back(Waiting { facts: *facts, file, continues: !at.previous.is_empty() });
                 self.came.notify_one();
             }
         }
@@ -322,6 +337,7 @@ impl Follower<'_> {
         let old_log = self.args.bounds.old_log();
         log_retention::make_room(&self.args.to, waiting.facts.bytes, old_log, self.context.output).await?;
         let name = backup_location::segment_name(&waiting.facts, !self.args.recipients.is_nobody())?;
+        let name = if waiting.continues { backup_location::continuing(&name) } else { name };
         let mut draft = Draft::of_shelf(&self.args.to, name, self.context.output).await?;
         let bytes = std::fs::read(waiting.file.path()).context("read a temporary file")?;
         if self.args.recipients.is_nobody() {
@@ -331,6 +347,6 @@ impl Follower<'_> {
             encrypting.write(&bytes)?;
             encrypting.finish()?;
         }
-        draft.finish().await.map(drop)
+        draft.stamped()?.finish().await.map(drop)
     }
 }

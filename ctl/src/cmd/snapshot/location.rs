@@ -1,11 +1,16 @@
 //! Places of archives: a path on this host, or a bucket of an object store.
 
-use super::age::Readable;
+use super::{
+    age::{Readable, Recipients},
+    copy_key,
+};
 use crate::{
-    backup_conf::{BACKUP_TO, BackupConf},
+    backup_conf::{Access, BACKUP_TO, BackupConf},
     context::Context,
+    output::Output,
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use konsul_api::archive::{BackupDestination, DEFAULT_DESTINATION};
 use std::pin::pin;
 use std::{
     fmt,
@@ -14,7 +19,7 @@ use std::{
 };
 
 /// The default place of backups. The services of the packages use it, too.
-pub(crate) const DEFAULT_PLACE: &str = "/var/lib/konsul-backup";
+pub(crate) const DEFAULT_PLACE: &str = DEFAULT_DESTINATION;
 /// The default place of earlier versions. Hosts that have this directory still use it.
 const FORMER_PLACE: &str = "/var/backups/konsul";
 
@@ -42,6 +47,58 @@ impl Location {
     pub(crate) fn configured(conf: &BackupConf) -> Option<Self> {
         // An invalid address keeps its text, so that the command line refuses it as the default of an option.
         conf.value(BACKUP_TO).map(|text| text.parse().unwrap_or_else(|_| Self::Path(text.into())))
+    }
+
+    /// Returns the backup destination of the services, or `None` if this host has no settings that this user can see.
+    pub(crate) fn of_services(conf: &BackupConf) -> Option<Self> {
+        Self::configured(conf).or_else(|| (conf.access == Access::Read).then(|| Self::Path(DEFAULT_PLACE.into())))
+    }
+
+    /// Returns whether the services of this host have another destination, so that this one only has extra copies.
+    pub(super) fn is_extra(&self) -> bool {
+        Self::of_services(&BackupConf::read()).is_some_and(|configured| !self.is_same(&configured))
+    }
+
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        let real = |place: &Self| place.path()?.canonicalize().ok();
+        self == other || real(self).is_some_and(|path| Some(path) == real(other))
+    }
+
+    /// Returns the name for reports. It is the same for all spellings of the configured destination.
+    pub(super) fn reported_name(&self) -> String {
+        let configured = Self::of_services(&BackupConf::read()).filter(|configured| self.is_same(configured));
+        match configured.as_ref().unwrap_or(self) {
+            Self::Path(path) => {
+                let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
+                path.components().collect::<PathBuf>().display().to_string()
+            }
+            Self::Bucket(address) => address.to_string(),
+        }
+    }
+
+    /// Returns the recipients of new files in this location, given those that the command line has `named`.
+    pub(super) fn recipients(&self, named: &Recipients, output: Output) -> anyhow::Result<Recipients> {
+        let mut found = named.or_configured()?;
+        if !named.is_unspecified() || found.is_nobody() || !self.is_extra() || *self == Self::usual() {
+            return Ok(found);
+        }
+        let readers = match self.path().map(|_| copy_key::recipient()) {
+            None => String::new(),
+            Some(Ok(own)) => {
+                found.add(own);
+                ", and for this user on this host".to_owned()
+            }
+            Some(Err(error)) => format!(", but not for this user: {error:#}"),
+        };
+        output.warn(&format!(
+            "Note: without --no-encryption, this copy is encrypted for the recipients of backup.conf{readers}"
+        ));
+        Ok(found)
+    }
+
+    /// Describes files in this location for a report.
+    pub(crate) fn reported(&self, recipients: &Recipients) -> BackupDestination {
+        BackupDestination { location: self.reported_name(), encryption: recipients.hash() }
     }
 
     /// Returns the local path, on whose disk archives need space. `None` for a bucket.

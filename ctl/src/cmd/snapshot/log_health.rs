@@ -1,13 +1,13 @@
 //! Whether `snapshot follow` gets the log to the backup destination, and the reports about it.
 
-use super::report;
+use super::{Location, Recipients, report, scheduled_node};
 use crate::{
     client::ClientError,
     context::Context,
     exit::{Exit, Stopped},
     output::Output,
 };
-use konsul_api::archive::BackupKind;
+use konsul_api::{archive::BackupKind, cluster::ClusterStatus};
 use std::{cell::RefCell, convert::Infallible, pin::pin, time::Duration};
 use tokio::time::{sleep, timeout};
 
@@ -54,9 +54,27 @@ pub(super) fn is_outage(error: &anyhow::Error) -> bool {
 pub(super) struct LogHealth {
     pub(super) reading: Fault,
     pub(super) writing: Fault,
+    /// The ids of the cluster and the node for which the settings are recorded.
+    announced: RefCell<Option<(String, u64)>>,
 }
 
 impl LogHealth {
+    /// Reports the settings once for each membership of the node. A repetition would replace the newer ones that the daily backup has read.
+    pub(super) async fn announce(
+        &self,
+        to: &Location,
+        recipients: &Recipients,
+        context: &Context,
+    ) -> anyhow::Result<()> {
+        let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
+        let member = Some((status.cluster_id, status.node.id));
+        let is_known = *self.announced.borrow() == member;
+        if !is_known && scheduled_node::announce(BackupKind::Log, to, recipients, context).await {
+            self.announced.replace(member);
+        }
+        Ok(())
+    }
+
     /// Reports failures and mistakes in the settings after each pause, because a node without a leader cannot record them. Reports their
     /// absence until the node has accepted that once.
     pub(super) async fn report(&self, pause: Duration, context: &Context) -> Infallible {

@@ -8,18 +8,19 @@ mod backup_location;
 mod bucket;
 mod bundle;
 mod consul;
+mod copy_key;
 mod daemon;
 mod draft;
 mod follow;
 mod format;
 mod history;
-mod keyless_test;
 mod location;
 mod log;
 mod log_health;
 mod log_retention;
 mod moment;
 mod prune;
+mod read_back;
 mod report;
 mod restore;
 mod retention;
@@ -27,14 +28,17 @@ mod rollback;
 mod save;
 mod scheduled_node;
 mod settings;
+mod stamp;
 mod verify;
+mod weekly_test;
 mod when;
 
 pub(crate) use age::{Identity, Recipients};
-pub(crate) use backup_index::{Span, span_in};
+pub(crate) use backup_index::Span;
 pub(crate) use daemon::{Konsuld, answer};
 pub(crate) use location::{DEFAULT_PLACE, Location};
 pub(crate) use log_retention::is_nearly_full;
+pub(crate) use read_back::Inventory;
 pub(crate) use restore::{How as RestoreHow, Restore};
 pub(crate) use save::Save;
 pub(crate) use settings::mistakes;
@@ -51,7 +55,7 @@ const PATIENCE: Duration = Duration::from_secs(1800);
 /// `konsulctl snapshot …`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Snapshot {
-    /// Save the state of the cluster to a file
+    /// Save one copy of the state to a file; `snapshot backup` makes a backup of the cluster
     #[command(
         after_help = "The file appears when it is complete, verified by its checksum and on disk; with --verify, after \
                       a test restore.\n\n\
@@ -65,7 +69,7 @@ pub(crate) enum Snapshot {
                       verify"
     )]
     Save(Save),
-    /// Save the cluster, test the archive by restoring it, report it to the cluster, and remove old archives
+    /// Back up now: save to the backup destination, test the archive, report it, and remove old archives
     #[command(after_help = "Works with any node of the cluster. Destination and recipients are those of \
                             /etc/konsul/backup.conf, unless options name others. The archive is tested before it is \
                             encrypted, and with --identity also afterwards. Without a --keep option, --keep-last 24 \
@@ -111,7 +115,7 @@ pub(crate) enum Snapshot {
     Restore(Restore),
     /// Copy the log to the backups continuously, so that the loss of all hosts costs only the last seconds
     #[command(
-        after_help = "konsul-archive.service runs this command on every node, and only the leader copies its log. \
+        after_help = "konsul-archive.service runs this command on every node, and only one copies the log, usually the leader. \
                       While it runs, `snapshot restore --to-time`, `snapshot get` and `snapshot diff` can use any \
                       point in time since the oldest archive.\n\n\
                       Examples:\n  konsulctl snapshot follow --to /var/lib/konsul-backup\n  \
@@ -145,7 +149,8 @@ pub(crate) enum Snapshot {
     },
     /// Test a saved file by restoring it into a temporary state, and compare the digest
     #[command(
-        after_help = "If /etc/konsul/backup.conf names recipients and --identity is missing, --newest saves a new \
+        after_help = "--newest also checks sizes, checksums and the chain of log segments, which needs no key. If \
+                            /etc/konsul/backup.conf names recipients and --identity is missing, it then saves a new \
                             archive, and tests it before it is encrypted.\n\n\
                             Examples:\n  konsulctl snapshot verify backup.kbs\n  \
                             konsulctl snapshot verify --newest /var/lib/konsul-backup --scheduled --report   # what \
@@ -153,7 +158,7 @@ pub(crate) enum Snapshot {
                             Exit codes: 0 good, 1 failed, 3 konsuld is missing, 4 damaged, 5 made by a newer version"
     )]
     Verify(verify::Verify),
-    /// Show when a backup was last saved and last verified, and what has failed, as reported to the cluster
+    /// Show the backup destination, the last backup and test, the period that can be restored, and what has failed
     Status,
     /// Report that a job for backups has failed on this host, or end that problem
     #[command(after_help = "A job that has failed is a problem until it succeeds.\n\n\
@@ -204,8 +209,8 @@ pub(crate) async fn run(snapshot: Snapshot, context: &Context) -> anyhow::Result
         Snapshot::Inspect { file, identity, konsuld } => {
             inspect(&file.fetch(context).await?.decrypted(&identity)?, &konsuld, context)
         }
-        Snapshot::Verify(verify) => match keyless_test::destination(&verify) {
-            Some(place) => Box::pin(keyless_test::run(&verify, place, context)).await,
+        Snapshot::Verify(verify) => match &verify.newest {
+            Some(place) => Box::pin(weekly_test::run(&verify, place, context)).await,
             None => Box::pin(verify::run(&verify, context)).await,
         },
         Snapshot::Report(args) => report::run(&args, context).await,

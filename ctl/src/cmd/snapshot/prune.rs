@@ -12,7 +12,7 @@ use crate::{
     file,
     output::{self, Output},
 };
-use konsul_api::epoch::recoveries;
+use konsul_api::{archive::BackupKind, epoch::recoveries};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ pub(crate) struct Prune {
     place: Location,
     #[command(flatten)]
     keep: Keep,
-    /// For a timer on every node: in a bucket, which all nodes share, only the leader removes archives
+    /// For a timer on every node: in a bucket, which all nodes share, only the node that saves archives removes them
     #[arg(long)]
     scheduled: bool,
     /// Print the archives that would be removed, and remove none
@@ -66,7 +66,7 @@ pub(super) async fn run(prune: &Prune, context: &Context) -> anyhow::Result<Exit
     }
     if prune.scheduled
         && prune.place.is_shared()
-        && let Some(why) = scheduled_node::leaders(context).await?
+        && let Some(why) = scheduled_node::other_host(BackupKind::Saved, &prune.place, context).await?
     {
         return scheduled_node::skipped(&why, context);
     }

@@ -4,6 +4,7 @@ use super::settings;
 use crate::{
     backup_conf::{Access, BackupConf},
     client::ApiRequest,
+    cmd::host_settings::{self, BACKUP},
     context::Context,
     duration::now_ms,
     exit::Exit,
@@ -12,18 +13,20 @@ use crate::{
 use anyhow::Context as _;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use konsul_api::{
-    archive::{BackupDone, BackupFailure, BackupKind, BackupReport, BackupStatus},
+    archive::{
+        BackupDestination, BackupDone, BackupFailure, BackupKind, BackupReport, BackupSettings, BackupStatus,
+        RestorablePeriod,
+    },
     cluster::ClusterStatus,
 };
 
-const BACKUP: &str = "/v1/cluster/backup";
 /// Even if JSON escapes every character, a report with such a cause is within the limit of the server.
 const CAUSE_CHARS_MAX: usize = 500;
 
 /// `konsulctl snapshot report`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Report {
-    /// The job, as `snapshot status` names it
+    /// The job: the daily backup (saved), the weekly test (verified), the archived log, or the settings
     #[arg(value_parser = PossibleValuesParser::new(BackupKind::ALL.map(BackupKind::word)).try_map(kind_named))]
     pub(super) job: BackupKind,
     /// End the problem of this job on this host, for example because the job was switched off
@@ -40,7 +43,14 @@ fn kind_named(word: String) -> Result<BackupKind, String> {
 
 pub(super) async fn run(report: &Report, context: &Context) -> anyhow::Result<Exit> {
     match report.service_result.as_deref() {
-        None => resolve(report.job, context).await?,
+        None => {
+            resolve(report.job, context).await?;
+            if report.job == BackupKind::Log {
+                let switched_off =
+                    BackupSettings { log: Some(BackupDestination::default()), ..BackupSettings::default() };
+                host_settings::report(switched_off, context).await?;
+            }
+        }
         // No request is sent, because it would start a node that is being stopped.
         Some("success") => {}
         Some(result) => unit_failed(report.job, result, context).await?,
@@ -118,9 +128,9 @@ pub(super) async fn tell_causes(kind: BackupKind, causes: &[String], context: &C
 
 async fn send(report: &BackupReport, context: &Context) -> anyhow::Result<()> {
     let mut told: Result<BackupStatus, _> = context.client.json(&ApiRequest::put(BACKUP).json(report)?).await;
-    // A node that still runs an earlier version knows no cause, but it counts the failure.
-    if !report.cause.is_empty() && told.as_ref().is_err_and(|error| error.status() == Some(400)) {
-        let plain = BackupReport { cause: String::new(), ..report.clone() };
+    // A node that still runs an earlier version knows no cause or destination, but it counts the report.
+    if told.as_ref().is_err_and(|error| error.status() == Some(400)) {
+        let plain = BackupReport { cause: String::new(), destination: None, restorable: None, ..report.clone() };
         told = context.client.json(&ApiRequest::put(BACKUP).json(&plain)?).await;
     }
     Ok(told.map(drop)?)
@@ -131,20 +141,54 @@ pub(super) async fn told(context: &Context) -> anyhow::Result<BackupStatus> {
     Ok(context.client.get(BACKUP).await?)
 }
 
+/// Returns the reports that the answering node has, also without a leader.
+pub(super) async fn known_here(context: &Context) -> anyhow::Result<BackupStatus> {
+    Ok(context.client.get("/v1/cluster/backup?stale").await?)
+}
+
+pub(super) fn period_in_words(RestorablePeriod { from, until, .. }: &RestorablePeriod) -> String {
+    if from == until { format!("the state of {until}") } else { format!("any point in time from {from} to {until}") }
+}
+
+fn done_in_words(done: Option<&BackupDone>) -> String {
+    let Some(BackupDone { time, index, bytes, node, destination, .. }) = done else {
+        return "never reported".to_owned();
+    };
+    let source = node.as_ref().zip(destination.as_ref()).map(|(node, at)| format!(", by {node} in {at}"));
+    format!("{}, index {index}, {bytes} bytes{}", output::with_age(time, now_ms()), source.unwrap_or_default())
+}
+
+fn in_words(status: &BackupStatus) -> String {
+    let mut rows = Vec::from_iter(status.destination.as_ref().map(|at| ("Destination", at.to_string())));
+    for server in &status.servers {
+        let label = if server.settings.own_copy { "Own copy" } else { "Differs" };
+        let other = server
+            .settings
+            .destination
+            .as_ref()
+            .filter(|own| server.settings.own_copy || Some(*own) != status.destination.as_ref());
+        rows.extend(other.map(|own| (label, format!("{} has {own}", server.node))));
+    }
+    rows.push(("Saved", done_in_words(status.saved.as_ref())));
+    rows.push(("Verified", done_in_words(status.verified.as_ref())));
+    let restorable = match (status.failure(BackupKind::Verified), &status.restorable) {
+        (Some(_), _) => "unknown, because the weekly test has failed".to_owned(),
+        (None, Some(period)) => format!("{}, at the last weekly test", period_in_words(period)),
+        (None, None) => "unknown until the weekly test has read the destination back".to_owned(),
+    };
+    rows.push(("Restorable", restorable));
+    for BackupFailure { kind, node, since, cause } in &status.failures {
+        let job = match kind {
+            BackupKind::Saved => "the backup",
+            BackupKind::Verified => "the weekly test",
+            BackupKind::Log => "archiving the log",
+            BackupKind::Settings => "reading the settings",
+        };
+        rows.push(("Failed", format!("{job} on {node}, since {}: {cause}", output::with_age(since, now_ms()))));
+    }
+    output::fields(&rows)
+}
+
 pub(super) async fn status(context: &Context) -> anyhow::Result<Exit> {
-    let done = |done: &Option<BackupDone>| match done {
-        Some(done) => {
-            format!("{}, index {}, {} bytes", output::with_age(&done.time, now_ms()), done.index, done.bytes)
-        }
-        None => "never reported".to_owned(),
-    };
-    let failed = |BackupFailure { kind, node, since, cause }: &BackupFailure| {
-        ("Failed", format!("{} on {node}, since {}: {cause}", kind.word(), output::with_age(since, now_ms())))
-    };
-    let text = |status: &BackupStatus| {
-        let mut rows = vec![("Saved", done(&status.saved)), ("Verified", done(&status.verified))];
-        rows.extend(status.failures.iter().map(failed));
-        output::fields(&rows)
-    };
-    context.show(&ApiRequest::get(BACKUP), text).await
+    context.show(&ApiRequest::get(BACKUP), in_words).await
 }

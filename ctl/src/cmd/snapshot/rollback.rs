@@ -115,7 +115,9 @@ impl Rollback {
                 earlier.unwrap_or_default()
             )));
         }
-        if let Some(newer) = report::told(context).await?.on_shelf.filter(|saved| saved.index > newest.index) {
+        if let Some(newer) =
+            report::told(context).await?.on_shelf.filter(|saved| saved.index > newest.index && !from.is_extra())
+        {
             return Err(unmet(format!(
                 "the newest backup, of {} with index {}, is not in {from}; nothing was changed. Run this on the host \
                  that saved it, which led at that time, or specify the older archive {}",

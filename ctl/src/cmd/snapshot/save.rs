@@ -3,12 +3,14 @@
 use super::{
     Konsuld, Location, PATIENCE, Recipients,
     age::Readable,
-    backup_location, consul,
+    backup_location,
+    bucket::KeysRefused,
+    consul,
     draft::Draft,
     fields,
     format::Format,
     log_retention::{self, OldLog},
-    report,
+    read_back, report,
     scheduled_node::{self, Outcome},
     verify,
 };
@@ -43,7 +45,7 @@ pub(crate) struct Save {
     /// Save it under a generated name, with cluster, epoch, index and time, at this destination: a directory or `s3://bucket/prefix`
     #[arg(long, value_name = "WHERE")]
     to: Option<Location>,
-    /// For a timer on every node: save only if the answering node leads
+    /// For a timer on every node: save only if the answering node leads, or acts for a leader with other settings
     #[arg(long)]
     scheduled: bool,
     /// Use the state of the answering node, which may be outdated
@@ -93,6 +95,11 @@ pub(super) struct Saved {
 }
 
 impl Save {
+    /// Returns whether the archive goes to the backup destination, and is neither a single file nor an extra copy.
+    fn is_backup(&self) -> bool {
+        self.to.as_ref().is_some_and(|place| !place.is_extra())
+    }
+
     /// Saves into a directory or bucket of archives. The archive is restored as a test first.
     pub(super) fn to_shelf(place: Location, recipients: Recipients, report: bool, konsuld: Konsuld) -> Self {
         Self { to: Some(place), verify: true, report, recipients, konsuld, ..Self::default() }
@@ -132,14 +139,14 @@ pub(super) async fn archive(save: &Save, context: &Context) -> anyhow::Result<Ou
     if let Err(error) = &done
         && save.report
     {
-        report::tell_failure(BackupKind::Saved, save.to.is_some().then_some(error), context).await;
+        report::tell_failure(BackupKind::Saved, save.is_backup().then_some(error), context).await;
     }
     done
 }
 
 /// Prints what is wrong with the settings of this host. They stop no backup, but the daily one reports them.
 async fn judge_settings(save: &Save, context: &Context) {
-    if save.recipients.is_nobody() && BackupConf::read().is_hidden() {
+    if save.recipients.is_unspecified() && BackupConf::read().is_hidden() {
         context.output.warn(&format!("Note: this user may not read {FILE}, so the archive is not encrypted"));
     }
     let Some(mistakes) = report::mistakes() else { return };
@@ -153,28 +160,22 @@ async fn judge_settings(save: &Save, context: &Context) {
 }
 
 async fn attempt(save: &Save, context: &Context) -> anyhow::Result<Outcome<Saved>> {
-    let recipients = if save.to.is_some() { save.recipients.or_configured()? } else { save.recipients.clone() };
+    let recipients = match &save.to {
+        Some(place) => place.recipients(&save.recipients, context.output)?,
+        None => save.recipients.clone(),
+    };
     let encrypted = !recipients.is_nobody();
-    if save.scheduled
-        && let Some(why) = scheduled_node::leaders(context).await?
-    {
-        return Ok(Outcome::Skipped(why));
+    let target = save.to.clone().unwrap_or_else(|| Location::Path(save.file.clone().unwrap_or_default()));
+    if save.scheduled {
+        scheduled_node::announce(BackupKind::Saved, &target, &recipients, context).await;
+        if let Some(why) = scheduled_node::other_host(BackupKind::Saved, &target, context).await? {
+            return Ok(Outcome::Skipped(why));
+        }
     }
     // A pipe is opened before the server is asked, because its reader waits for an end of the stream even if the request fails.
     let opened = save.file.as_deref().map(|file| Draft::of_file(file, context.output)).transpose()?;
     let began = Instant::now();
-    let request = ApiRequest::get(path::Path::new("/v1/cluster/archive").flag("stale", save.stale)).patient(PATIENCE);
-    let answer = context.client.ask(&request).await;
-    let remedy = match save.stale {
-        true => "; without a leader, no token is accepted: run this command with sudo on a host of the cluster",
-        false => "; with --stale, the state of the answering node is saved",
-    };
-    let answer = answer.map_err(|error| leaderless(error, remedy))?;
-    let told = answer
-        .header(ARCHIVE)
-        .context("the response does not describe an archive; is this a Konsul server of the same version?")?;
-    let facts: ArchiveFacts =
-        serde_json::from_str(told).context("the response describes an archive in an unknown form")?;
+    let (answer, facts) = request(save, context).await?;
     let old_log = save.old_log.or_else(|| save.scheduled.then(OldLog::of_services));
     if let (Some(old_log), Some(place)) = (old_log, &save.to) {
         log_retention::make_room(place, facts.bytes, old_log, context.output).await?;
@@ -201,21 +202,52 @@ async fn attempt(save: &Save, context: &Context) -> anyhow::Result<Outcome<Saved
         verified = Some(proven.context("the archive is not valid; nothing was saved")?.took_ms);
     }
     let is_stdout = draft.is_stdout();
-    let file = draft.finish().await?;
+    let file = if save.to.is_some() { Box::pin(store(draft, context)).await? } else { draft.finish().await? };
     let done = |kind, took_ms| BackupReport {
         kind,
         index: facts.index,
         bytes: facts.bytes,
         took_ms,
+        destination: Some(target.reported(&recipients)),
         ..BackupReport::default()
     };
-    let saved = BackupReport { on_shelf: save.to.is_some(), ..done(BackupKind::Saved, millis(began.elapsed())) };
+    let saved = BackupReport { on_shelf: save.is_backup(), ..done(BackupKind::Saved, millis(began.elapsed())) };
     tell(save, &saved, context).await?;
     if let Some(took_ms) = verified {
         tell(save, &done(BackupKind::Verified, took_ms), context).await?;
     }
     let test_ms = verified.unwrap_or_default();
     Ok(Outcome::Done(Saved { file, verified: save.verify, test_ms, encrypted, is_stdout, archive: facts }))
+}
+
+/// Requests an archive. Returns the response, and its description of the archive.
+async fn request<'c>(save: &Save, context: &'c Context) -> anyhow::Result<(Answer<'c>, ArchiveFacts)> {
+    let request = ApiRequest::get(path::Path::new("/v1/cluster/archive").flag("stale", save.stale)).patient(PATIENCE);
+    let answer = context.client.ask(&request).await;
+    let remedy = match save.stale {
+        true => "; without a leader, no token is accepted: run this command with sudo on a host of the cluster",
+        false => "; with --stale, the state of the answering node is saved",
+    };
+    let answer = answer.map_err(|error| leaderless(error, remedy))?;
+    let told = answer
+        .header(ARCHIVE)
+        .context("the response does not describe an archive; is this a Konsul server of the same version?")?;
+    let facts: ArchiveFacts =
+        serde_json::from_str(told).context("the response describes an archive in an unknown form")?;
+    Ok((answer, facts))
+}
+
+/// Stores an archive under its generated name, and reads it back from there.
+async fn store(draft: Draft, context: &Context) -> anyhow::Result<String> {
+    let file = draft.stamped()?.finish().await?;
+    match file.parse::<Location>().map_err(anyhow::Error::msg)?.fetch(context).await {
+        // Keys that may only write are a valid choice. The weekly test needs others.
+        Err(error) if error.is::<KeysRefused>() => {
+            context.output.warn(&format!("Note: the archive was not read back: {error:#}"))
+        }
+        stored => read_back::check_file(&stored?)?,
+    }
+    Ok(file)
 }
 
 /// Saves the answer of `/v1/snapshot` unchanged.
@@ -237,7 +269,8 @@ async fn container(save: &Save, file: &Path, context: &Context) -> anyhow::Resul
     draft.finish().await?;
     let (kind, took_ms) = (BackupKind::Saved, millis(began.elapsed()));
     let (index, bytes) = (saved.index, saved.file_bytes);
-    tell(save, &BackupReport { kind, index, bytes, took_ms, ..BackupReport::default() }, context).await?;
+    let destination = Some(Location::Path(file.to_owned()).reported(&save.recipients));
+    tell(save, &BackupReport { kind, index, bytes, took_ms, destination, ..BackupReport::default() }, context).await?;
     if is_stdout { Ok(Exit::Done) } else { consul::show(&saved, context) }
 }
 
@@ -264,7 +297,7 @@ impl Saved {
             (true, true) => "verified by a test restore, and encrypted",
             (true, false) => "verified by a test restore",
             (false, true) => "encrypted",
-            (false, false) => "compared",
+            (false, false) => "with the correct checksum",
         };
         format!("{}\nSaved as {}, {proof}", fields(&self.archive), self.file)
     }

@@ -1,16 +1,21 @@
 //! Decides which node acts when a timer runs on every node.
 
 use super::{
-    backup_location::{self, Shelved},
+    Recipients,
     location::Location,
+    read_back::{ExpectedLog, Inventory},
     report,
 };
 use crate::{
     backup_conf::BackupConf,
+    cmd::host_settings,
     context::Context,
     exit::{Exit, Stopped},
 };
-use konsul_api::cluster::ClusterStatus;
+use konsul_api::{
+    archive::{BackupKind, BackupServer, BackupSettings, BackupStatus},
+    cluster::{ClusterStatus, MemberState},
+};
 use serde_json::json;
 
 /// The outcome of a task that a timer may run on every node.
@@ -43,13 +48,74 @@ pub(super) async fn has_leader(context: &Context) -> anyhow::Result<bool> {
     Ok(status(context).await?.leader.is_some())
 }
 
-/// Returns `None` if the node that was asked is the leader or its host keeps backups of its own, otherwise the reason why another node acts.
-pub(super) async fn leaders(context: &Context) -> anyhow::Result<Option<String>> {
+/// Reports the settings of a service to the cluster. Returns whether nothing is left to report. A failure stops no backup.
+pub(super) async fn announce(job: BackupKind, place: &Location, recipients: &Recipients, context: &Context) -> bool {
+    let conf = BackupConf::read();
+    if !Location::of_services(&conf).is_some_and(|configured| place.is_same(&configured)) {
+        return true;
+    }
+    // The log may have further recipients, which is no difference between the services.
+    let configured = Recipients::configured(&conf);
+    let destination = Some(place.reported(if configured.is_nobody() { recipients } else { &configured }));
+    let log = destination.clone().filter(|_| job == BackupKind::Log);
+    let settings =
+        BackupSettings { destination, own_copy: conf.has_own_copy(), log, receiver: Some(conf.receiver_hash()) };
+    let report = async { anyhow::Ok(has_leader(context).await? && host_settings::report(settings, context).await?) };
+    report.await.unwrap_or_else(|error| {
+        // The service for the log repeats the report, and prints its own failures.
+        if job != BackupKind::Log {
+            context.output.warn(&format!("the settings were not reported to the cluster: {error:#}"));
+        }
+        false
+    })
+}
+
+/// Returns `None` if the host of the answering node does this job in this destination, otherwise the reason why another one does.
+pub(super) async fn other_host(job: BackupKind, place: &Location, context: &Context) -> anyhow::Result<Option<String>> {
     let status = status(context).await?;
     if !status.members.is_empty() && BackupConf::read().has_own_copy() {
         return Ok(None);
     }
-    leads(&status)
+    let by_leadership = leads(&status)?;
+    if status.members.is_empty() {
+        return Ok(by_leadership);
+    }
+    let writers = writers(job, &place.reported_name(), &status, &report::known_here(context).await?);
+    Ok(match writers.first() {
+        None => by_leadership,
+        Some(_) if writers.iter().any(|writer| writer.id == status.node.id) => None,
+        Some(first) if status.leader.is_some_and(|leader| leader.id == first.id) => by_leadership,
+        Some(first) => Some(format!("{} does it, because the leader has other settings", first.node)),
+    })
+}
+
+fn is_alive(status: &ClusterStatus, id: u64) -> bool {
+    status.members.iter().any(|member| member.id == id && member.state.is_none_or(|state| state == MemberState::Alive))
+}
+
+/// Returns the servers that do a job in the cluster's destination: the leader if it has the settings for that, or else the oldest working
+/// server that has them. Returns none if the job is left to the leader, whatever its settings are.
+fn writers(job: BackupKind, location: &str, status: &ClusterStatus, told: &BackupStatus) -> Vec<BackupServer> {
+    let Some(wanted) = told.destination.as_ref().filter(|wanted| wanted.location == location) else {
+        return Vec::new();
+    };
+    let is_leader = |server: &BackupServer| status.leader.as_ref().is_some_and(|leader| leader.id == server.id);
+    let is_able = |server: &&BackupServer| {
+        let BackupSettings { destination, own_copy, log, .. } = &server.settings;
+        // A leader of an earlier version reports nothing, and acts in any case.
+        if destination.is_none() {
+            return is_leader(server) && !server.must_report;
+        }
+        let used = if job == BackupKind::Log { log } else { destination };
+        !own_copy && used.as_ref() == Some(wanted) && (is_leader(server) || is_alive(status, server.id))
+    };
+    let mut able: Vec<BackupServer> = told.servers.iter().filter(is_able).cloned().collect();
+    able.sort_by_key(|server| (!is_leader(server), server.id));
+    // The first one may lack the keys of the bucket. It keeps trying, which ends its failure.
+    let has_failed = |first: &BackupServer| told.failures.iter().any(|it| it.kind == job && it.node == first.node);
+    let needs_help = job == BackupKind::Log && wanted.is_bucket() && able.first().is_some_and(has_failed);
+    able.truncate(if needs_help { 2 } else { 1 });
+    able
 }
 
 fn leads(status: &ClusterStatus) -> anyhow::Result<Option<String>> {
@@ -68,36 +134,83 @@ fn leads(status: &ClusterStatus) -> anyhow::Result<Option<String>> {
     }
 }
 
-/// Returns the archive to restore on trial: the newest one of the cluster. Returns the reason if another node has that archive.
-pub(super) async fn rehearsal(place: &Location, context: &Context) -> anyhow::Result<Result<Shelved, String>> {
+/// The subject of the weekly test.
+pub(super) struct Rehearsal {
+    pub(super) inventory: Inventory,
+    pub(super) expected: ExpectedLog,
+}
+
+/// Returns what this host has to test. A directory may exist on each host, so the host that has saved the newest backup answers for it.
+pub(super) async fn rehearsal(
+    place: &Location,
+    has_identity: bool,
+    context: &Context,
+) -> anyhow::Result<Outcome<Rehearsal>> {
     let status = status(context).await?;
     let name = &status.node.name;
     if status.cluster_id.is_empty() {
-        return Ok(Err(format!("{name} is not in a cluster yet")));
+        return Ok(Outcome::Skipped(format!("{name} is not in a cluster yet")));
     }
+    let lost = |what: &str| {
+        Stopped::because(Exit::Damaged, format!("{place} {what}; save one with `sudo konsulctl snapshot backup`"))
+    };
+    let empty = || lost("has no backup of this cluster");
+    let of_newest = |inventory: Inventory| {
+        Outcome::Done(Rehearsal { expected: ExpectedLog { after: inventory.newest.index, last: 0 }, inventory })
+    };
+    let list = async || Inventory::list(place, &status.cluster_id, context).await;
     if BackupConf::read().has_own_copy() {
-        return Ok(newest(place, &status, context).await?.ok_or_else(|| format!("{place} has no backup yet")));
+        return list().await?.map(of_newest).ok_or_else(empty);
     }
-    if place.is_shared()
-        && let Some(why) = leads(&status)?
-    {
-        return Ok(Err(why));
+    let other = other_host(BackupKind::Verified, place, context).await?;
+    if let Some(why) = other.clone().filter(|_| place.is_shared()) {
+        return Ok(Outcome::Skipped(why));
     }
-    // Backups in other places are ignored.
+    // Before the list, so that the destination has everything that was reported.
     let told = report::told(context).await?;
-    let saved = told.on_shelf.or(told.saved);
-    let Some(saved) = saved else { return Ok(Err("no backup was reported yet".to_owned())) };
-    Ok(match newest(place, &status, context).await? {
-        Some(newest) if newest.index >= saved.index => Ok(newest),
-        Some(_) | None => {
-            Err(format!("the backup of {}, index {}, is not in {place}: another node has it", saved.time, saved.index))
+    let location = place.reported_name();
+    let saved =
+        told.on_shelf.as_ref().filter(|saved| saved.destination.as_ref().is_none_or(|at| at.location == location));
+    let is_only_one = place.is_shared() || status.members.len() == 1;
+    let Some(saved) = saved.filter(|_| !place.is_extra()) else {
+        let is_of_cluster = told.destination.as_ref().is_some_and(|at| at.location == location);
+        return match list().await? {
+            Some(inventory) => Ok(of_newest(inventory)),
+            None if is_only_one || (is_of_cluster && other.is_none()) => Err(empty()),
+            None => Ok(Outcome::Skipped(format!("no backup in {place} was reported"))),
+        };
+    };
+    let saver = status.members.iter().find(|member| saved.node.as_ref() == Some(&member.name));
+    let is_responsible =
+        is_only_one || saver.map_or_else(|| saved.node.is_some() && other.is_none(), |saver| saver.name == *name);
+    let elsewhere = || {
+        let host = saved.node.as_deref().unwrap_or("another node");
+        Ok(Outcome::Skipped(format!("{host} has saved the backup of {}, index {}", saved.time, saved.index)))
+    };
+    // Only one host may have the identity.
+    if !is_responsible && !has_identity && saver.is_some_and(|saver| is_alive(&status, saver.id)) {
+        return elsewhere();
+    }
+    match list().await? {
+        Some(inventory) if inventory.newest.index >= saved.index => {
+            Ok(Outcome::Done(Rehearsal { inventory, expected: expected_log(&told, name, &location) }))
         }
-    })
+        Some(_) if is_responsible => Err(lost(&format!("lacks the newest backup, of {}", saved.time))),
+        None if is_responsible => Err(empty()),
+        Some(_) | None => elsewhere(),
+    }
 }
 
-async fn newest(place: &Location, status: &ClusterStatus, context: &Context) -> anyhow::Result<Option<Shelved>> {
-    let archives = backup_location::archives(place, context.output).await?;
-    Ok(archives.into_iter().find(|archive| archive.cluster_id == status.cluster_id))
+fn expected_log(told: &BackupStatus, node: &str, location: &str) -> ExpectedLog {
+    // Nothing brings a lost segment back. So a backup after the failed test ends the failure, and the period begins later.
+    let renewed = told
+        .on_shelf
+        .as_ref()
+        .filter(|saved| told.failure(BackupKind::Verified).is_some_and(|it| it.since < saved.time));
+    let after = renewed.map(|saved| saved.index).max(told.restorable.as_ref().map(|period| period.from_index));
+    let is_archiving =
+        told.settings_of(node).and_then(|own| own.log.as_ref()).is_some_and(|log| log.location == location);
+    ExpectedLog { after: after.unwrap_or(0), last: told.log_index.filter(|_| is_archiving).unwrap_or(0) }
 }
 
 #[cfg(test)]
@@ -119,6 +232,33 @@ mod tests {
                       "read_only": null },
         });
         serde_json::from_value(status).expect("status")
+    }
+
+    #[test]
+    fn the_oldest_configured_server_acts_for_a_leader_that_cannot() {
+        let bucket = json!({ "location": "s3://b", "encryption": "k" });
+        let plain = json!({ "location": "s3://b", "encryption": "" });
+        let failed = json!([{ "kind": "log", "node": "n3", "since": "", "cause": "" }]);
+        for (of_leader, must_report, failures, is_first_down, expected) in [
+            (&bucket, true, json!([]), false, vec![3]),
+            (&bucket, true, failed, false, vec![3, 1]),
+            (&plain, true, json!([]), false, vec![1]),
+            (&plain, true, json!([]), true, vec![2]),
+            (&json!(null), true, json!([]), false, vec![1]),
+            (&json!(null), false, json!([]), false, vec![3]),
+        ] {
+            let servers = [(1, &bucket), (2, &bucket), (3, of_leader)].map(|(id, to)| {
+                json!({ "id": id, "node": format!("n{id}"), "voter": true, "must_report": must_report,
+                        "destination": to, "log": to })
+            });
+            let told = json!({ "destination": bucket, "servers": servers, "failures": failures });
+            let told: BackupStatus = serde_json::from_value(told).expect("a status");
+            let mut status = status(&[1, 2, 3], Some(3));
+            status.members[0].state = is_first_down.then_some(MemberState::Down);
+            let found: Vec<u64> = writers(BackupKind::Log, "s3://b", &status, &told).iter().map(|it| it.id).collect();
+            assert_eq!(found, expected, "{told:?}");
+            assert_eq!(writers(BackupKind::Log, "/copy", &status, &told), []);
+        }
     }
 
     #[test]

@@ -27,6 +27,12 @@ pub(crate) fn mistakes(conf: &BackupConf) -> Vec<String> {
     if conf.value(BACKUP_TO).is_some_and(|to| !Path::new(to).is_absolute() && !to.starts_with("s3://")) {
         found.push(format!("{BACKUP_TO} is neither an absolute path nor an address like s3://bucket/prefix"));
     }
+    if conf
+        .value(BACKUP_TO)
+        .is_some_and(|to| to.split('$').skip(1).any(|rest| !rest.is_empty() && !rest.starts_with('/')))
+    {
+        found.push(format!("{BACKUP_TO} contains a variable, which systemd does not replace"));
+    }
     if conf.value(BACKUP_OWN_COPY).is_some_and(|own| !["yes", "no"].contains(&own)) {
         found.push(format!("{BACKUP_OWN_COPY} is neither yes nor no"));
     }
@@ -62,6 +68,7 @@ mod tests {
         for (file, expected) in [
             ("KONSUL_BACKUP_TO=~/backups", "KONSUL_BACKUP_TO is neither an absolute path"),
             ("KONSUL_BACKUP_TO=", "KONSUL_BACKUP_TO is neither an absolute path"),
+            ("KONSUL_BACKUP_TO=/mnt/$HOSTNAME", "KONSUL_BACKUP_TO contains a variable"),
             ("KONSUL_BACKUP_OWN_COPY=true", "KONSUL_BACKUP_OWN_COPY is neither yes nor no"),
             ("KONSUL_BACKUP_OPTIONS=--recipent age1x", "KONSUL_BACKUP_OPTIONS: unexpected argument '--recipent'"),
             ("KONSUL_BACKUP_OPTIONS=age1x", "KONSUL_BACKUP_OPTIONS: "),

@@ -1,20 +1,12 @@
 //! `konsulctl snapshot verify`: the daemon's program restores an archive on trial.
 
-use super::{
-    Identity, Konsuld, Location,
-    age::Readable,
-    backup_location, daemon, fields,
-    format::Format,
-    moment::{Moment, Source},
-    report,
-    scheduled_node::{self, Outcome},
-};
+use super::{Identity, Konsuld, Location, age::Readable, daemon, fields, format::Format, report};
 use crate::{
     context::Context,
     exit::{Exit, unmet},
 };
 use anyhow::Context as _;
-use konsul_api::archive::{ArchiveFacts, BackupKind, BackupReport, VerifyAnswer};
+use konsul_api::archive::{ArchiveFacts, BackupDestination, BackupKind, BackupReport, VerifyAnswer};
 use std::path::{Path, PathBuf};
 
 /// `konsulctl snapshot verify`.
@@ -23,10 +15,10 @@ pub(crate) struct Verify {
     /// A file written by `snapshot save`, or its address in a bucket
     #[arg(required_unless_present = "newest", conflicts_with = "newest")]
     pub(super) file: Option<Location>,
-    /// Verify the newest archive at this destination
+    /// Read this destination back, and verify its newest archive
     #[arg(long, value_name = "WHERE", requires = "scheduled")]
     pub(super) newest: Option<Location>,
-    /// For a timer on every node: verify only on the node that has the last reported backup, or on the leader for a bucket
+    /// For a timer on every node: verify only on the node that has saved the last backup, or that saves to the bucket
     #[arg(long, requires = "newest")]
     pub(super) scheduled: bool,
     /// Directory with enough space for the whole state [default: the directory for temporary files]
@@ -42,10 +34,8 @@ pub(crate) struct Verify {
 }
 
 pub(crate) async fn run(verify: &Verify, context: &Context) -> anyhow::Result<Exit> {
-    match archive(verify, context).await? {
-        Outcome::Skipped(why) => scheduled_node::skipped(&why, context),
-        Outcome::Done(verified) => context.output.result(&verified, || in_words(&verified)),
-    }
+    let verified = archive(verify, context).await?;
+    context.output.result(&verified, || in_words(&verified))
 }
 
 pub(super) fn in_words(verified: &VerifyAnswer) -> String {
@@ -54,57 +44,37 @@ pub(super) fn in_words(verified: &VerifyAnswer) -> String {
 }
 
 /// Restores the archive on trial. With `--report`, the node counts a failure.
-pub(super) async fn archive(verify: &Verify, context: &Context) -> anyhow::Result<Outcome<VerifyAnswer>> {
+pub(super) async fn archive(verify: &Verify, context: &Context) -> anyhow::Result<VerifyAnswer> {
     let done = attempt(verify, context).await;
-    if let Err(error) = &done
-        && verify.report
-    {
-        report::tell_failure(BackupKind::Verified, verify.newest.is_some().then_some(error), context).await;
+    if done.is_err() && verify.report {
+        report::tell_failure(BackupKind::Verified, None, context).await;
     }
     done
 }
 
-async fn attempt(verify: &Verify, context: &Context) -> anyhow::Result<Outcome<VerifyAnswer>> {
-    let place = match (&verify.file, &verify.newest) {
-        (Some(file), _) => file.clone(),
-        (None, Some(shelf)) => match scheduled_node::rehearsal(shelf, context).await? {
-            Ok(newest) => newest.place()?,
-            Err(why) => return Ok(Outcome::Skipped(why)),
-        },
-        (None, None) => anyhow::bail!("the command line specifies nothing to verify"),
-    };
-    let archive = place.fetch(context).await?.decrypted(&verify.identity)?;
-    let verified = on_trial(&archive, verify.scratch.as_deref(), &verify.konsuld)?;
-    if let Some(shelf) = &verify.newest {
-        log_on_trial(shelf, &verified.archive, verify, context).await?;
-    }
+async fn attempt(verify: &Verify, context: &Context) -> anyhow::Result<VerifyAnswer> {
+    let file = verify.file.as_ref().context("the command line specifies nothing to verify")?;
+    let stored = file.fetch(context).await?;
+    let is_encrypted = stored.format().is_err();
+    let verified = on_trial(&stored.decrypted(&verify.identity)?, verify.scratch.as_deref(), &verify.konsuld)?;
     if verify.report {
-        let VerifyAnswer { archive: ArchiveFacts { index, bytes, .. }, took_ms, .. } = verified;
-        let on_shelf = verify.newest.is_some();
-        let done =
-            BackupReport { kind: BackupKind::Verified, index, bytes, took_ms, on_shelf, ..BackupReport::default() };
-        report::tell(&done, context).await?;
+        report::tell(&report_of(&verified.archive, verified.took_ms, file, is_encrypted), context).await?;
     }
-    Ok(Outcome::Done(verified))
+    Ok(verified)
 }
 
-/// Checks that the log which `snapshot follow` keeps after the newest archive leads to a state.
-async fn log_on_trial(
-    shelf: &Location,
-    archive: &ArchiveFacts,
-    verify: &Verify,
-    context: &Context,
-) -> anyhow::Result<()> {
-    let segments = backup_location::segments(shelf, context.output).await?;
-    if segments.iter().any(|segment| segment.cluster_id == archive.cluster_id) {
-        let newest =
-            Moment { of_cluster: Some(archive.cluster_id.clone()), of_epoch: Some(archive.epoch), ..Moment::default() };
-        let source = Source { has_node: false, ..Source::of(shelf, &verify.identity, &verify.konsuld) };
-        let then = newest.make(source, context).await;
-        let then = then.context("the log beside the archive cannot be used")?;
-        context.output.note(&then.in_words());
+/// Returns the report of a successful test.
+pub(super) fn report_of(archive: &ArchiveFacts, took_ms: u64, place: &Location, is_encrypted: bool) -> BackupReport {
+    // An encrypted file does not name its recipients.
+    let encryption = if is_encrypted { BackupDestination::UNKNOWN_RECIPIENTS } else { "" }.to_owned();
+    BackupReport {
+        kind: BackupKind::Verified,
+        index: archive.index,
+        bytes: archive.bytes,
+        took_ms,
+        destination: Some(BackupDestination { location: place.reported_name(), encryption }),
+        ..BackupReport::default()
     }
-    Ok(())
 }
 
 /// Performs the trial restore.

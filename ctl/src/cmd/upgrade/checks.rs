@@ -108,7 +108,12 @@ pub(super) async fn backup(age_max: Duration, nodes: &Nodes) -> anyhow::Result<(
         return Ok(());
     }
     let status: Option<BackupStatus> = nodes.ask_cluster(&["--json", "snapshot", "status"]).await?.json();
-    let verified = status.and_then(|status| status.verified).map(|done| done.time);
+    let verified = status
+        .into_iter()
+        .flat_map(|status| [status.verified, status.verified_copy])
+        .flatten()
+        .map(|done| done.time)
+        .max();
     // A clock that is ahead of this one makes the backup look younger.
     let age_ms = verified.as_deref().and_then(parse_rfc3339).map(|time_ms| now_ms().saturating_sub(time_ms));
     if age_ms.is_some_and(|age_ms| age_ms <= millis(age_max)) {

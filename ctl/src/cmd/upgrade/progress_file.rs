@@ -21,9 +21,8 @@ pub(super) struct ProgressFile {
 
 /// Returns the default path of the file.
 pub(super) fn usual_path(cluster_id: &str) -> anyhow::Result<PathBuf> {
-    let of = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let dir = of("XDG_STATE_HOME").or_else(|| Some(of("HOME")?.join(".local/state")));
-    let dir = dir.ok_or_else(|| unmet("neither XDG_STATE_HOME nor HOME is set; specify a file with --state"))?;
+    let dir = file::state_home()
+        .ok_or_else(|| unmet("neither XDG_STATE_HOME nor HOME is set; specify a file with --state"))?;
     Ok(dir.join(format!("konsul-rolling-upgrade-{cluster_id}")))
 }
 

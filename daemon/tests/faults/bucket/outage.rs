@@ -106,7 +106,11 @@ fn nothing_of_the_log_is_missing_after_the_store_was_out_of_order() {
     let reply = client.get("/v1/cluster/archive").unwrap();
     let last = serde_json::from_str::<ArchiveFacts>(reply.header("X-Konsul-Archive").unwrap()).unwrap().index;
     wait_until("the log is in the bucket", || {
-        let kept = bucket.objects().keys().filter_map(|name| name.split('-').rev().nth(2)?.parse::<u64>().ok()).max();
+        let kept = bucket
+            .objects()
+            .keys()
+            .filter_map(|name| name.split_once("/log/")?.1.split('-').nth(1)?.parse::<u64>().ok())
+            .max();
         so(kept.is_some_and(|kept| kept >= last), format!("{kept:?} of {last}"))
     });
     let found: Value = bucket.ctl(&bucket.cluster.nodes[0], &format!("snapshot get {WHERE} count --at-index {last}"));

@@ -53,7 +53,7 @@ pub(crate) struct Setup {
 }
 
 /// The parts of a setup that its steps add to.
-struct Draft<'d> {
+struct SetupDraft<'d> {
     documents: &'d [Document],
     working_dir: &'d Path,
     /// The ids of Consul's user and group.
@@ -79,7 +79,7 @@ impl Setup {
         let consul = client(api, Target::Owner, HeaderValue::from_static(""));
         let items = documents.iter().flat_map(settings::forecast);
         let losses = items.chain(surroundings::forecast(&process, &documents).await?).filter_map(Item::loss).collect();
-        let mut draft = Draft {
+        let mut draft = SetupDraft {
             documents: &documents,
             working_dir: &service.working_dir,
             owner: process.owner()?,
@@ -105,7 +105,7 @@ impl Setup {
             None => default,
         };
         let dns_token = of_dns.map(|token| json::text(&token, "AccessorID").to_owned());
-        let Draft { files, losses, .. } = draft;
+        let SetupDraft { files, losses, .. } = draft;
         let mut checksum = Checksum::default();
         files.iter().try_for_each(|file| checksum.write_all(&file.content))?;
         let checksum = checksum.into_hex();
@@ -186,7 +186,7 @@ async fn peer(
     Ok((listen.ip(), advertised))
 }
 
-impl Draft<'_> {
+impl SetupDraft<'_> {
     fn add(&mut self, path: impl Into<PathBuf>, content: impl Into<Vec<u8>>, readers: Readers) {
         self.files.push(File { path: path.into(), content: content.into(), readers });
     }

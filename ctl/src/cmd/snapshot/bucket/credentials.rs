@@ -5,7 +5,7 @@ use crate::file::text_file;
 use anyhow::Context as _;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use rustix::fs::{Access, access};
-use std::{collections::BTreeMap, io, path::PathBuf};
+use std::{collections::BTreeMap, env, io, path::PathBuf};
 
 /// The file of the services for backups.
 const OF_SERVICES: &str = "/etc/credstore/aws-credentials";
@@ -18,9 +18,19 @@ fn file(variables: &Variables) -> Option<PathBuf> {
     variables.get("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from).or(of_user).or(of_services)
 }
 
+/// Returns the user's file if it has the profile that the environment names. That choice precedes the keys of the services.
+fn file_of_profile() -> Option<PathBuf> {
+    let profile = env::var("AWS_PROFILE").ok().filter(|_| env::var_os("AWS_ACCESS_KEY_ID").is_none())?;
+    let in_home = || Some(PathBuf::from(env::var_os("HOME")?).join(".aws/credentials"));
+    let path = env::var_os("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from).or_else(in_home)?;
+    text_file(&path).is_ok_and(|text| !section(&text, &profile).is_empty()).then_some(path)
+}
+
 /// Adds the keys of the file to the builder, unless it already has some.
 pub(super) fn added(builder: AmazonS3Builder, variables: &Variables) -> anyhow::Result<AmazonS3Builder> {
-    let Some(path) = file(variables).filter(|_| variables.get("AWS_ACCESS_KEY_ID").is_none()) else {
+    let Some(path) =
+        file_of_profile().or_else(|| file(variables).filter(|_| variables.get("AWS_ACCESS_KEY_ID").is_none()))
+    else {
         return Ok(builder);
     };
     let text = match text_file(&path) {

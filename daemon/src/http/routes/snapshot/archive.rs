@@ -7,8 +7,8 @@
 
 use crate::acl::shown_mode;
 use crate::backup::{
-    self, AccessPlan, Archive, ArchiveError, ArchiveFault, Chunker, Done, EphemeralKeys, Failure, JobResult, Maker,
-    Origin, ReportError, Reported, RestoreError, Restored,
+    self, AccessPlan, Archive, ArchiveError, ArchiveFault, Chunker, EphemeralKeys, Failure, JobResult, Maker, Origin,
+    ReportError, RestoreError, Restored,
 };
 use crate::cluster::audit::event;
 use crate::cluster::identity::JoinSetup;
@@ -25,12 +25,12 @@ use crate::http::routes::snapshot::consul::{receive, streamed};
 use crate::http::routes::snapshot::work_file::failed;
 use crate::issuer::Issuer;
 use crate::metrics;
-use crate::raft::{Consensus, Consistency};
+use crate::raft::Consistency;
 use crate::telemetry::chain;
 use konsul_api::archive::{
-    ArchiveFacts, BackupDone, BackupFailure, BackupKind, BackupReport, BackupStatus, RestoreAnswer,
+    ArchiveFacts, BackupDestination, BackupKind, BackupReport, BackupSettings, BackupStatus, RestorablePeriod,
+    RestoreAnswer,
 };
-use konsul_api::time::rfc3339;
 use konsul_state::{StateError, Store, View};
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -78,7 +78,34 @@ impl Object<'_> for BackupReport {
             &mut self.on_shelf,
             "Whether commands look for the newest archive where it was stored.",
         );
+        list.member("destination", &mut self.destination, "Where the archive is.");
+        list.member("restorable", &mut self.restorable, "The period that a test has read back.");
+        list.member("settings", &mut self.settings, "The settings of this host. Everything else is then ignored.");
         list.require(&["kind", "index", "bytes"]);
+    }
+}
+
+impl Object<'_> for BackupDestination {
+    fn members(&mut self, list: &mut Members<'_>) {
+        list.member("location", &mut self.location, "A path, or the address of a bucket.");
+        list.member("encryption", &mut self.encryption, "A short hash of the recipients; empty: not encrypted.");
+    }
+}
+
+impl Object<'_> for RestorablePeriod {
+    fn members(&mut self, list: &mut Members<'_>) {
+        list.member("from", &mut self.from, "The earliest point in time.");
+        list.member("from_index", &mut self.from_index, "The log index of the first archive.");
+        list.member("until", &mut self.until, "The latest point in time.");
+    }
+}
+
+impl Object<'_> for BackupSettings {
+    fn members(&mut self, list: &mut Members<'_>) {
+        list.member("destination", &mut self.destination, "The destination of the daily backup.");
+        list.member("own_copy", &mut self.own_copy, "Whether the host keeps backups of its own there.");
+        list.member("log", &mut self.log, "The destination of the archived log.");
+        list.member("receiver", &mut self.receiver, "A short hash of the address of notifications.");
     }
 }
 
@@ -200,6 +227,12 @@ async fn report(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Ap
         ApiError::bad_request(format!("backup report: {why}; send {shape}"))
     })?;
     let consensus = &context.cluster.consensus;
+    if let Some(settings) = &told.settings {
+        // A new member has to know the reports of the others first.
+        drop(context.view(Consistency::Leader).await?);
+        backup::record_settings(consensus, settings).await?;
+        return Ok(request.serialized(&status_of(&consensus.state().view()?, context)?));
+    }
     let node_id = consensus.identity().node_id;
     let time_ms = context.host.clock.wall().as_millis();
     let of_archive = match told.kind {
@@ -216,39 +249,24 @@ async fn report(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Ap
             let failure = Failure { node_id, since_ms: time_ms, cause: told.cause, is_of_cluster: told.on_shelf };
             (!failure.cause.is_empty() && consensus.leader().is_some()).then_some(JobResult::Failed(failure))
         }
-        Some(kind) if !told.resolved => {
-            let done = Done { time_ms, index: told.index, bytes: told.bytes, took_ms: told.took_ms };
-            backup::report(consensus, kind, done, told.on_shelf).await?;
-            told.on_shelf.then_some(JobResult::Succeeded { node_id })
-        }
+        Some(kind) if !told.resolved => backup::record_success(consensus, kind, &told, time_ms).await?,
         Some(_) | None => Some(JobResult::Resolved { node_id }),
     };
     if let Some(result) = result {
         backup::record_result(consensus, told.kind, &result).await?;
     }
-    Ok(request.serialized(&status_of(&consensus.state().view()?, consensus)?))
+    Ok(request.serialized(&status_of(&consensus.state().view()?, context)?))
 }
 
 /// `GET /v1/cluster/backup`: returns the status of the backups.
 async fn status(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let view = context.requested_view(request.options).await?;
-    Ok(request.serialized(&status_of(&view, &context.cluster.consensus)?))
+    Ok(request.serialized(&status_of(&view, context)?))
 }
 
-fn status_of(view: &View, consensus: &Consensus) -> Result<BackupStatus, StateError> {
-    let done = |done: Done| BackupDone {
-        time: rfc3339(done.time_ms),
-        index: done.index,
-        bytes: done.bytes,
-        took_ms: done.took_ms,
-    };
-    let of_member = |(kind, failure): (BackupKind, Failure)| {
-        let node = consensus.member(failure.node_id)?.info.name;
-        Some(BackupFailure { kind, node, since: rfc3339(failure.since_ms), cause: failure.cause })
-    };
-    let Reported { saved, verified, on_shelf } = Reported::of(view)?;
-    let failures = backup::failures(view)?.into_iter().filter_map(of_member).collect();
-    Ok(BackupStatus { saved: saved.map(done), verified: verified.map(done), on_shelf: on_shelf.map(done), failures })
+fn status_of(view: &View, context: &Context) -> Result<BackupStatus, StateError> {
+    let log_index = context.host.metrics.backup.log_index();
+    Ok(BackupStatus { log_index, ..backup::status(view, &context.cluster.consensus)? })
 }
 
 impl From<ReportError> for ApiError {

@@ -117,6 +117,6 @@ async fn tell(context: &Context, kept: u64) -> Result<(), ApiError> {
         EntryPayload::Blank | EntryPayload::Membership(_) => None,
     });
     let since_ms = command.map_or_else(|| context.host.clock.wall().as_millis(), |times| times.wall_ms);
-    context.host.metrics.backup.log_kept(since_ms);
+    context.host.metrics.backup.log_kept(kept, since_ms);
     Ok(())
 }

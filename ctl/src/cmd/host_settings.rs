@@ -1,0 +1,34 @@
+//! Reports the settings of this host's services to the cluster, which compares them with those of the other servers.
+
+use crate::{
+    client::{ApiRequest, ClientError},
+    context::Context,
+};
+use konsul_api::archive::{BackupKind, BackupReport, BackupSettings, BackupStatus};
+use std::{convert::Infallible, time::Duration};
+
+pub(crate) const BACKUP: &str = "/v1/cluster/backup";
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Returns whether the node has recorded the settings. A node of an earlier version does not.
+pub(crate) async fn report(settings: BackupSettings, context: &Context) -> anyhow::Result<bool> {
+    let report = BackupReport { kind: BackupKind::Settings, settings: Some(settings), ..BackupReport::default() };
+    let answer: Result<BackupStatus, ClientError> = context.client.json(&ApiRequest::put(BACKUP).json(&report)?).await;
+    match answer {
+        Ok(_) => Ok(true),
+        Err(error) if error.status() == Some(400) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Reports the hash of the address of notifications as soon as the node is in a cluster with a leader.
+pub(crate) async fn report_receiver(hash: String, context: &Context) -> Infallible {
+    let settings = BackupSettings { receiver: Some(hash), ..BackupSettings::default() };
+    loop {
+        // Also before the first request, which would start a node again that is being stopped.
+        tokio::time::sleep(RETRY_DELAY).await;
+        if report(settings.clone(), context).await.is_ok_and(|is_recorded| is_recorded) {
+            return std::future::pending().await;
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! The key with which a user reads the extra copies that the same user has saved into a directory of this host.
+//!
+//! Such a copy is encrypted for the recipients of `backup.conf`, because it may leave the host. Usually no server has their private key,
+//! but a script that saves before a risky change has to be able to roll back. So this key is one more recipient. It opens nothing in the
+//! configured destination.
+
+use crate::file;
+use anyhow::{Context as _, ensure};
+use std::{
+    fs,
+    io::{self, Write as _},
+    path::PathBuf,
+    process::Command,
+};
+
+const PROGRAM: &str = "age-keygen";
+
+pub(super) fn path() -> Option<PathBuf> {
+    Some(file::state_home()?.join("konsul-copies.key"))
+}
+
+fn printed_by(command: &mut Command) -> anyhow::Result<String> {
+    let output = command.output().with_context(|| format!("run {PROGRAM}"))?;
+    ensure!(output.status.success(), "{PROGRAM} ended with {}", output.status);
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// Returns the public part of the key, which is created at its first use.
+pub(super) fn recipient() -> anyhow::Result<String> {
+    let path = path().context("neither XDG_STATE_HOME nor HOME is set")?;
+    if !path.exists() {
+        let key = printed_by(&mut Command::new(PROGRAM))?;
+        let create = || {
+            let dir = file::parent(&path);
+            fs::create_dir_all(dir)?;
+            // Only the owner can read a temporary file.
+            let mut new = tempfile::NamedTempFile::new_in(dir)?;
+            new.write_all(key.as_bytes())?;
+            new.as_file().sync_all()?;
+            match new.persist_noclobber(&path) {
+                Err(failed) if failed.error.kind() != io::ErrorKind::AlreadyExists => Err(failed.error),
+                // Another command may have been faster, and its key stays.
+                Ok(_) | Err(_) => fs::File::open(dir)?.sync_all(),
+            }
+        };
+        create().with_context(|| format!("create {}", path.display()))?;
+    }
+    Ok(printed_by(Command::new(PROGRAM).arg("-y").arg(&path))?.trim().to_owned())
+}

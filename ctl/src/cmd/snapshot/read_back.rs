@@ -1,0 +1,239 @@
+//! Checks what a backup destination holds of one cluster, without the private key: sizes, checksums, and the chain of log segments.
+
+use super::{
+    Location,
+    age::Readable,
+    backup_index::{BackupIndex, Span},
+    backup_location::{self, Segment, Shelved},
+    stamp::Stamp,
+};
+use crate::{
+    checksum::Checksum,
+    context::Context,
+    duration::now_ms,
+    exit::{Exit, Stopped},
+};
+use anyhow::Context as _;
+use flate2::read::GzDecoder;
+use konsul_api::{archive::RestorablePeriod, time::rfc3339};
+use std::{fs, io};
+
+/// Of files that are this much older than the newest archive, only the size is checked. Buckets often move them to cold storage after 30 days.
+const READ_MS_MAX: u64 = 28 * 24 * 3600 * 1000;
+const SAVE_NEW: &str = "save a new backup with `sudo konsulctl snapshot backup`";
+
+/// The files of the newest epoch of a cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Inventory {
+    place: Location,
+    pub(super) newest: Shelved,
+    /// From newest to oldest.
+    archives: Vec<Shelved>,
+    /// In the order of the log.
+    segments: Vec<Segment>,
+}
+
+/// What the cluster knows about the log in the destination.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct ExpectedLog {
+    /// Gaps up to this entry were reported before.
+    pub(super) after: u64,
+    /// This entry was archived.
+    pub(super) last: u64,
+}
+
+fn damaged(file: &str, why: &str) -> anyhow::Error {
+    Stopped::because(Exit::Damaged, format!("{file} is damaged: {why}; remove it, and {SAVE_NEW}"))
+}
+
+/// Compares a file with the stamp in its name, if it has one.
+pub(super) fn check_file(file: &Readable) -> anyhow::Result<()> {
+    let found = Stamp::of(Checksum::of_file(&file.path())?);
+    if Stamp::in_name(file.name()).is_some_and(|written| written != found) {
+        return Err(damaged(file.name(), "its checksum has changed"));
+    }
+    Ok(())
+}
+
+/// Compares each segment of a bundle with its stamp.
+fn check_bundle(bundle: &Readable) -> anyhow::Result<()> {
+    let file = fs::File::open(bundle.path()).with_context(|| format!("read {}", bundle.name()))?;
+    let check = || {
+        let mut archive = tar::Archive::new(GzDecoder::new(io::BufReader::new(file)));
+        for entry in archive.entries()? {
+            let mut entry = entry?;
+            let mut sum = Checksum::default();
+            io::copy(&mut entry, &mut sum)?;
+            if Stamp::in_name(&entry.path()?.to_string_lossy()).is_some_and(|written| written != Stamp::of(sum)) {
+                return Err(io::Error::other("the checksum of a segment has changed"));
+            }
+        }
+        // The checksum of the compression is at the very end.
+        io::copy(&mut archive.into_inner(), &mut io::sink()).map(drop)
+    };
+    check().map_err(|error| damaged(bundle.name(), &error.to_string()))
+}
+
+impl Inventory {
+    /// Returns `None` if the destination has no archive of the cluster.
+    pub(crate) async fn list(place: &Location, cluster: &str, context: &Context) -> anyhow::Result<Option<Self>> {
+        if place.path().is_some_and(|dir| dir.try_exists().is_ok_and(|exists| !exists)) {
+            return Ok(None);
+        }
+        Ok(Self::of(place, backup_location::all(place, context.output).await?, cluster))
+    }
+
+    fn of(place: &Location, (mut archives, mut segments): (Vec<Shelved>, Vec<Segment>), cluster: &str) -> Option<Self> {
+        let newest = archives.iter().find(|archive| archive.cluster_id == cluster)?.clone();
+        archives.retain(|archive| archive.cluster_id == cluster && archive.epoch == newest.epoch);
+        segments.retain(|segment| segment.cluster_id == cluster && segment.epoch == newest.epoch);
+        Some(Self { place: place.clone(), newest, archives, segments })
+    }
+
+    /// Returns the period that can be restored as far as names and sizes show, or `None` if no log continues the newest archive.
+    pub(crate) fn listed_span(&self) -> anyhow::Result<Option<Span>> {
+        self.check_sizes()?;
+        self.check_chain(ExpectedLog { after: self.newest.index, last: 0 })?;
+        Ok(self.span())
+    }
+
+    fn span(&self) -> Option<Span> {
+        BackupIndex::of((self.archives.clone(), self.segments.clone()), &self.newest.cluster_id, now_ms()).span()
+    }
+
+    fn check_sizes(&self) -> anyhow::Result<()> {
+        let archives = self.archives.iter().map(|it| (&it.name, it.bytes, Stamp::in_name(&it.name)));
+        let segments =
+            self.segments.iter().map(|it| (&it.name, it.bytes, Stamp::in_name(&it.name).filter(|_| !it.is_bundle())));
+        for (name, bytes, stamp) in archives.chain(segments) {
+            let why = match stamp {
+                Some(stamp) if stamp.bytes != bytes => format!("it has {bytes} bytes instead of {}", stamp.bytes),
+                None if bytes == 0 => "it is empty".to_owned(),
+                Some(_) | None => continue,
+            };
+            return Err(damaged(&self.place.below(name), &why));
+        }
+        Ok(())
+    }
+
+    fn check_chain(&self, expected: ExpectedLog) -> anyhow::Result<()> {
+        let missing = |end: u64, last: u64| {
+            let text = format!("the log entries {} to {last} are missing in {}; {SAVE_NEW}", end + 1, self.place);
+            Err(Stopped::because(Exit::Damaged, text))
+        };
+        let base = self.newest.index;
+        // Old log is removed from its beginning, so nothing is expected before the first segment.
+        let mut end = None;
+        for segment in &self.segments {
+            let before = segment.first.saturating_sub(1);
+            let reached = end.unwrap_or(0).max(base);
+            if before > reached {
+                return missing(reached, before);
+            }
+            if let Some(end) = end.filter(|end| before > *end && before > expected.after && segment.continues()) {
+                return missing(end, before);
+            }
+            end = end.max(Some(segment.last));
+        }
+        let reached = end.unwrap_or(0).max(base);
+        if expected.last > reached { missing(reached, expected.last) } else { Ok(()) }
+    }
+
+    /// Reads the files back, and returns the period that they can restore.
+    pub(super) async fn read_back(&self, expected: ExpectedLog, context: &Context) -> anyhow::Result<RestorablePeriod> {
+        let first = self.clone().read_once(expected, context).await;
+        // The other jobs may have bundled or removed files in the meantime.
+        if first.is_err()
+            && let Some(changed) =
+                Self::list(&self.place, &self.newest.cluster_id, context).await?.filter(|now| now != self)
+        {
+            return changed.read_once(expected, context).await;
+        }
+        first
+    }
+
+    async fn read_once(mut self, expected: ExpectedLog, context: &Context) -> anyhow::Result<RestorablePeriod> {
+        self.check_sizes()?;
+        self.check_chain(expected)?;
+        let newest_ms = self.newest.created_ms();
+        self.archives.retain(|archive| newest_ms.saturating_sub(archive.created_ms()) <= READ_MS_MAX);
+        let first = self.archives.last().map_or(0, |oldest| oldest.index);
+        self.segments.retain(|segment| segment.last > first);
+        for archive in &self.archives {
+            check_file(&archive.place()?.fetch(context).await?)?;
+        }
+        let names: Vec<&str> = self.segments.iter().map(|segment| segment.name.as_str()).collect();
+        let check = |number: usize, file: Readable| {
+            if self.segments[number].is_bundle() { check_bundle(&file) } else { check_file(&file) }
+        };
+        self.place.fetch_each(&names, context, check).await?;
+        let unstamped = self.archives.iter().filter(|archive| Stamp::in_name(&archive.name).is_none()).count();
+        if unstamped > 0 {
+            context
+                .output
+                .note(&format!("Note: archives of an earlier version, without a checksum in their names: {unstamped}"));
+        }
+        let span = self.span();
+        let until_ms = span.map_or(newest_ms, |span| span.until_ms.max(newest_ms));
+        Ok(RestorablePeriod {
+            from: rfc3339(span.map_or(newest_ms, |span| span.from_ms.min(until_ms))),
+            from_index: span.map_or(self.newest.index, |span| span.first),
+            until: rfc3339(until_ms),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::bundle::Bundle, *};
+
+    #[test]
+    fn a_lost_segment_is_found_but_a_time_without_log_is_no_fault() {
+        let place = Location::Path("b".into());
+        // The archives have the indexes 10 and 30. A plus marks a segment that continues another one.
+        for (log, after, last, expected) in [
+            ("11-20 21-35+ 33-40+", 0, 40, None),
+            ("21-35+", 0, 0, None),
+            ("11-20 31-40", 0, 0, None),
+            ("", 0, 30, None),
+            ("11-15 21-35+", 0, 0, Some("16 to 20")),
+            ("11-15 21-35+", 30, 0, None),
+            ("36-40+", 30, 0, Some("31 to 35")),
+            ("31-35 38-40", 30, 0, Some("36 to 37")),
+            ("31-35", 0, 40, Some("36 to 40")),
+        ] {
+            let segment = |range: &str| {
+                let name = format!("c/e0/log/{}-20261220T140000Z-1b.kls", range.trim_end_matches('+'));
+                if range.ends_with('+') { backup_location::continuing(&name) } else { name }
+            };
+            let archives = [10, 30].map(|index| format!("c/e0/base/{index}-20261220T140000Z-1b.kbs"));
+            let files = log.split_whitespace().map(segment).chain(archives).map(|name| (name, 1)).collect();
+            let inventory = Inventory::of(&place, backup_location::sorted(&place, files), "c").expect("archives");
+            let found = inventory.check_chain(ExpectedLog { after, last }).err().map(|error| error.to_string());
+            assert_eq!(
+                found,
+                expected.map(|range| format!("the log entries {range} are missing in b; {SAVE_NEW}")),
+                "{log}"
+            );
+        }
+    }
+
+    #[test]
+    fn damage_is_found_whether_it_came_before_or_after_the_bundling() {
+        let dir = tempfile::tempdir().expect("directory");
+        let file = |bytes: &[u8]| {
+            fs::write(dir.path().join("file"), bytes).expect("write");
+            Readable::file(&dir.path().join("file"))
+        };
+        let stamp = Stamp::of(Checksum::of_file(&file(b"log").path()).expect("a sum"));
+        let bundled = |bytes: &[u8]| {
+            let mut bundle = Bundle::new(Vec::new());
+            bundle.add(&format!("1-2-3-{}-{stamp}.kls", "a".repeat(120)), &file(bytes)).expect("add");
+            bundle.finish().expect("finish")
+        };
+        let whole = bundled(b"log");
+        check_bundle(&file(&whole)).expect("it is whole");
+        check_bundle(&file(&whole[..whole.len() - 1])).expect_err("it is truncated");
+        check_bundle(&file(&bundled(b"lag"))).expect_err("a byte was changed");
+    }
+}

@@ -1,0 +1,37 @@
+//! The size and the checksum of a stored file, which are a part of its name. They show damage without the key of an encrypted file.
+//!
+//! A second file with checksums would double the requests to a bucket, and earlier versions would not remove it. They ignore this part of
+//! a name.
+
+use crate::checksum::Checksum;
+use std::fmt;
+
+/// Enough against accidents. A forger could rename the file anyway.
+const DIGITS: usize = 16;
+
+/// Written as `BYTESxSUM`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Stamp {
+    pub(super) bytes: u64,
+    sum: String,
+}
+
+impl Stamp {
+    pub(super) fn of(sum: Checksum) -> Self {
+        Self { bytes: sum.bytes(), sum: sum.into_hex().chars().take(DIGITS).collect() }
+    }
+
+    /// Returns `None` for a file of an earlier version.
+    pub(super) fn in_name(name: &str) -> Option<Self> {
+        name.rsplit('/').next()?.split(['-', '.']).find_map(|part| {
+            let (bytes, sum) = part.split_once('x')?;
+            Some(Self { bytes: bytes.parse().ok()?, sum: sum.to_owned() })
+        })
+    }
+}
+
+impl fmt::Display for Stamp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}x{}", self.bytes, self.sum)
+    }
+}

@@ -1,0 +1,115 @@
+//! `konsulctl snapshot verify --newest`: reads the backup destination back, and restores its newest archive and the log as a test.
+//!
+//! A server that cannot decrypt them saves one more archive instead, which is restored as a test before it is encrypted.
+
+use super::{
+    Location, Recipients, Save, age, backup_location,
+    moment::{Moment, Source},
+    read_back::Inventory,
+    report,
+    save::{self, Saved},
+    scheduled_node::{self, Outcome, Rehearsal},
+    verify::{self, Verify},
+};
+use crate::{backup_conf::BackupConf, context::Context, exit::Exit};
+use anyhow::Context as _;
+use konsul_api::archive::{ArchiveFacts, BackupKind, BackupReport, RestorablePeriod, VerifyAnswer};
+use serde::Serialize;
+
+/// The archive that was restored.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Trial {
+    Newest(VerifyAnswer),
+    /// It has the members of the other variant, too.
+    New {
+        #[serde(flatten)]
+        saved: Box<Saved>,
+        archive: ArchiveFacts,
+        took_ms: u64,
+    },
+}
+
+#[derive(Serialize)]
+struct Tested {
+    #[serde(flatten)]
+    trial: Trial,
+    restorable: RestorablePeriod,
+}
+
+pub(super) async fn run(verify: &Verify, place: &Location, context: &Context) -> anyhow::Result<Exit> {
+    match Box::pin(attempt(verify, place, context)).await {
+        Ok(Outcome::Skipped(why)) => scheduled_node::skipped(&why, context),
+        Ok(Outcome::Done(tested)) => context.output.result(&tested, || {
+            let trial = match &tested.trial {
+                Trial::Newest(verified) => verify::in_words(verified),
+                Trial::New { saved, .. } => saved.in_words(),
+            };
+            format!("{trial}\nRead back from {place}: {} can be restored", report::period_in_words(&tested.restorable))
+        }),
+        Err(error) => {
+            if verify.report {
+                report::tell_failure(BackupKind::Verified, (!place.is_extra()).then_some(&error), context).await;
+            }
+            Err(error)
+        }
+    }
+}
+
+async fn attempt(verify: &Verify, place: &Location, context: &Context) -> anyhow::Result<Outcome<Tested>> {
+    let Rehearsal { inventory, expected } =
+        match Box::pin(scheduled_node::rehearsal(place, verify.identity.is_given(), context)).await? {
+            Outcome::Done(rehearsal) => rehearsal,
+            Outcome::Skipped(why) => return Ok(Outcome::Skipped(why)),
+        };
+    // First, because its errors name the state that can still be restored.
+    let newest = Box::pin(restore_newest(verify, place, &inventory, context)).await?;
+    let restorable = Box::pin(inventory.read_back(expected, context)).await?;
+    let is_encrypted = newest.is_none() || inventory.newest.name.ends_with(age::SUFFIX);
+    let trial = match newest {
+        Some(verified) => Trial::Newest(verified),
+        None => {
+            let mut save = Save::to_shelf(place.clone(), Recipients::default(), false, verify.konsuld.clone());
+            save.scratch.clone_from(&verify.scratch);
+            let saved = Box::new(Box::pin(save::archive(&save, context)).await?.done()?);
+            Trial::New { archive: saved.archive.clone(), took_ms: saved.test_ms, saved }
+        }
+    };
+    if verify.report {
+        let (Trial::Newest(VerifyAnswer { archive, took_ms, .. }) | Trial::New { archive, took_ms, .. }) = &trial;
+        let done = BackupReport {
+            on_shelf: !place.is_extra(),
+            restorable: Some(restorable.clone()),
+            ..verify::report_of(archive, *took_ms, place, is_encrypted)
+        };
+        report::tell(&done, context).await?;
+    }
+    Ok(Outcome::Done(Tested { trial, restorable }))
+}
+
+/// Restores the newest archive, and the log after it. Returns `None` if this host encrypts them for a key that it does not have.
+async fn restore_newest(
+    verify: &Verify,
+    place: &Location,
+    inventory: &Inventory,
+    context: &Context,
+) -> anyhow::Result<Option<VerifyAnswer>> {
+    let is_keyless = !verify.identity.is_given() && !Recipients::configured(&BackupConf::read()).is_nobody();
+    if is_keyless && !place.is_extra() {
+        return Ok(None);
+    }
+    let archive = match inventory.newest.place()?.fetch(context).await?.decrypted(&verify.identity) {
+        Err(_) if is_keyless => return Ok(None),
+        archive => archive?,
+    };
+    let verified = verify::on_trial(&archive, verify.scratch.as_deref(), &verify.konsuld);
+    let verified = verified.with_context(|| format!("test {}", inventory.newest.file))?;
+    let ArchiveFacts { cluster_id, epoch, .. } = &verified.archive;
+    if backup_location::segments(place, context.output).await?.iter().any(|segment| segment.cluster_id == *cluster_id) {
+        let newest = Moment { of_cluster: Some(cluster_id.clone()), of_epoch: Some(*epoch), ..Moment::default() };
+        let source = Source { has_node: false, ..Source::of(place, &verify.identity, &verify.konsuld) };
+        let then = newest.make(source, context).await.context("the log beside the archive cannot be used")?;
+        context.output.note(&then.in_words());
+    }
+    Ok(Some(verified))
+}

@@ -1,0 +1,140 @@
+//! The settings for backups and notifications that the host of each member has reported, and those of the cluster that follow from them.
+//! Earlier versions ignore this record.
+
+use super::report::{ReportError, read, update};
+use crate::raft::Consensus;
+use konsul_api::archive::{BackupDestination, BackupServer, BackupSettings};
+use konsul_state::{StateError, View, encode_versioned, fields};
+
+const KEY: &[u8] = b"backup-servers";
+const VERSION: u8 = 1;
+
+/// A [`BackupDestination`] in a record.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct StoredDestination {
+    location: String,
+    encryption: String,
+}
+
+fields!(StoredDestination { location, encryption });
+
+impl StoredDestination {
+    pub(super) fn of(destination: &BackupDestination) -> Self {
+        Self { location: destination.location.clone(), encryption: destination.encryption.clone() }
+    }
+
+    pub(super) fn shown(&self) -> BackupDestination {
+        BackupDestination { location: self.location.clone(), encryption: self.encryption.clone() }
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Server {
+    node_id: u64,
+    destination: Option<StoredDestination>,
+    has_own_copy: bool,
+    log: Option<StoredDestination>,
+    receiver: Option<String>,
+}
+
+fields!(Server { node_id, destination, has_own_copy, log, receiver });
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Record {
+    /// The newest member at the time of the first report. Ids only grow.
+    first_id_max: u64,
+    /// In the order of the ids.
+    servers: Vec<Server>,
+}
+
+fields!(Record { first_id_max, servers });
+
+impl Server {
+    fn merge(&mut self, settings: &BackupSettings) {
+        if let Some(destination) = &settings.destination {
+            self.destination = Some(StoredDestination::of(destination));
+            self.has_own_copy = settings.own_copy;
+        }
+        if let Some(log) = &settings.log {
+            self.log = (!log.location.is_empty()).then(|| StoredDestination::of(log));
+        }
+        if settings.receiver.is_some() {
+            self.receiver.clone_from(&settings.receiver);
+        }
+    }
+
+    fn settings(&self) -> BackupSettings {
+        BackupSettings {
+            destination: self.destination.as_ref().map(StoredDestination::shown),
+            own_copy: self.has_own_copy,
+            log: self.log.as_ref().map(StoredDestination::shown),
+            receiver: self.receiver.clone(),
+        }
+    }
+}
+
+/// Records the settings of this node's host. Writes nothing to the log if they are known.
+pub async fn record_settings(consensus: &Consensus, settings: &BackupSettings) -> Result<(), ReportError> {
+    let node_id = consensus.identity().node_id;
+    let change = |record: Option<&[u8]>| {
+        let before: Record = read(VERSION, record)?;
+        let mut after = before.clone();
+        if record.is_none() {
+            after.first_id_max =
+                consensus.status().members.iter().map(|member| member.peer.id).max().unwrap_or(node_id);
+        }
+        let known = before.servers.iter().find(|server| server.node_id == node_id);
+        let mut own = Server { node_id, ..known.cloned().unwrap_or_default() };
+        own.merge(settings);
+        after.servers.retain(|server| server.node_id != node_id && consensus.member(server.node_id).is_some());
+        after.servers.push(own);
+        after.servers.sort_by_key(|server| server.node_id);
+        Ok((after != before).then(|| encode_versioned(VERSION, &after)))
+    };
+    update(consensus, KEY, change).await
+}
+
+/// Adds their settings to the members, and sorts them by id. Returns nothing before the first report.
+pub fn with_settings(
+    view: &View,
+    members: impl Iterator<Item = BackupServer>,
+) -> Result<Vec<BackupServer>, StateError> {
+    let Some((record, _)) = view.record(KEY)? else { return Ok(Vec::new()) };
+    let Record { first_id_max, servers } = read(VERSION, Some(record))?;
+    let completed = |member: BackupServer| BackupServer {
+        must_report: member.id > first_id_max,
+        settings: servers.iter().find(|server| server.node_id == member.id).map(Server::settings).unwrap_or_default(),
+        ..member
+    };
+    let mut found: Vec<BackupServer> = members.map(completed).collect();
+    found.sort_by_key(|server| server.id);
+    Ok(found)
+}
+
+/// Returns the backup destination of the cluster, and a voter that has it. Numbers count only among equally safe destinations: voters
+/// with the settings of the package never outvote a configured one. In a tie, the oldest voter decides.
+pub fn cluster_destination(servers: &[BackupServer]) -> Option<(&BackupDestination, &BackupServer)> {
+    let voters = servers.iter().filter(|server| server.voter && !server.settings.own_copy);
+    let known: Vec<_> = voters.filter_map(|server| Some((server.settings.destination.as_ref()?, server))).collect();
+    // Of several maxima, the last one is returned.
+    known.iter().copied().rev().max_by_key(|(one, _)| {
+        let users = known.iter().filter(|(other, _)| other == one).count();
+        (one.is_chosen(), one.is_bucket(), !one.encryption.is_empty(), users)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_changes_only_what_it_names_and_the_record_keeps_the_bytes_of_its_first_version() {
+        let destination = Some(BackupDestination { location: "/b".to_owned(), encryption: "k".to_owned() });
+        let mut server = Server { node_id: 2, ..Server::default() };
+        server.merge(&BackupSettings { log: destination.clone(), destination, own_copy: true, receiver: None });
+        server.merge(&BackupSettings { receiver: Some("r".to_owned()), ..BackupSettings::default() });
+        server.merge(&BackupSettings { log: Some(BackupDestination::default()), ..BackupSettings::default() });
+        let record = Record { first_id_max: 3, servers: vec![server] };
+        assert_eq!(encode_versioned(VERSION, &record), b"\x01\x03\x01\x02\x01\x02/b\x01k\x01\x00\x01\x01r");
+    }
+}

@@ -1,0 +1,230 @@
+//! Each damage of a backup destination, in a directory and in a bucket, with and without encryption. No server has the private key.
+
+use super::{Host, SAVE, VERIFY, new_key, wait_problems};
+use crate::moto::Moto;
+use crate::support::archives::put;
+use crate::support::wait::so;
+use crate::support::{Cluster, wait_until};
+use konsul_api::archive::DEFAULT_DESTINATION;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::fs;
+
+const ARCHIVE_LOG: &str = "snapshot follow --scheduled --once --to TO";
+
+#[derive(Debug, Clone, Copy)]
+enum Damage {
+    Emptied,
+    ArchiveTruncated,
+    ByteOfArchiveChanged,
+    ByteOfSegmentChanged,
+    SegmentMissing,
+    LastSegmentMissing,
+    AccessRevoked,
+}
+
+struct Scene<'c> {
+    /// The leader is the first one.
+    hosts: Vec<Host<'c>>,
+    /// Without a bucket, all hosts use the directory of the leader.
+    bucket: Option<Moto<Value>>,
+    to: String,
+    settings: String,
+}
+
+impl<'c> Scene<'c> {
+    fn new(cluster: &'c Cluster, is_bucket: bool, is_encrypted: bool) -> Self {
+        let order = std::iter::once(cluster.leader()).chain(cluster.followers());
+        let hosts: Vec<Host<'c>> = order.map(|n| Host::new(cluster, &cluster.nodes[n], "")).collect();
+        let bucket = is_bucket.then(|| Moto::<Value>::start(include_str!("../../support/s3.py")));
+        let to =
+            if is_bucket { "s3://backups/konsul".to_owned() } else { hosts[0].destination().display().to_string() };
+        let mut settings = format!("KONSUL_BACKUP_TO={to}\n");
+        if let Some(Moto { told, .. }) = &bucket {
+            settings += &format!(
+                "AWS_REGION=us-east-1\nAWS_ENDPOINT_URL={}\nAWS_ACCESS_KEY_ID={}\nAWS_SECRET_ACCESS_KEY={}\n",
+                told["endpoint"], told["access_key_id"], told["secret_access_key"]
+            );
+        }
+        let recipient = new_key(&cluster.dir.join("key"));
+        if is_encrypted {
+            settings += &format!("KONSUL_BACKUP_OPTIONS=--recipient {recipient}\n");
+        }
+        let scene = Scene { hosts, bucket, to, settings };
+        scene.hosts.iter().for_each(|host| host.write_settings(&scene.settings));
+        scene
+    }
+
+    fn line(&self, job: &str) -> String {
+        job.replace("TO", &self.to)
+    }
+
+    fn on_leader(&self, job: &str) -> String {
+        self.hosts[0].done(&self.line(job))
+    }
+
+    /// Returns the files whose names contain `part`, the oldest first.
+    fn files(&mut self, part: &str) -> Vec<String> {
+        let mut files = match &mut self.bucket {
+            Some(bucket) => {
+                serde_json::from_str::<BTreeMap<String, u64>>(&bucket.say("list")).unwrap().into_keys().collect()
+            }
+            None => self.hosts[0].files(),
+        };
+        files.retain(|file| file.contains(part));
+        files.sort();
+        files
+    }
+
+    fn change(&mut self, how: &str, file: &str) {
+        if let Some(bucket) = &mut self.bucket {
+            bucket.say(&format!("{how} {file}"));
+        } else if how == "delete" {
+            fs::remove_file(file).unwrap();
+        } else {
+            let mut bytes = fs::read(file).unwrap();
+            let last = bytes.pop().unwrap();
+            bytes.extend((how == "flip").then_some(last ^ 1));
+            fs::write(file, bytes).unwrap();
+        }
+    }
+
+    fn empty(&mut self) {
+        self.files("").iter().for_each(|file| self.change("delete", file));
+    }
+
+    /// Starts again with a backup that passes the test, and three segments after it.
+    fn renew(&mut self) {
+        self.empty();
+        self.on_leader(SAVE);
+        self.on_leader(VERIFY);
+        wait_problems(self.hosts[0].node, &[]);
+        for value in ["1", "2", "3"] {
+            put(self.hosts[0].node, "count", value);
+            self.on_leader(ARCHIVE_LOG);
+        }
+        // The node learns with the next request what was stored.
+        self.on_leader(ARCHIVE_LOG);
+    }
+
+    fn damage(&mut self, damage: Damage) {
+        let archive = self.files(".kbs").pop().unwrap();
+        let segments = self.files(".kls");
+        match damage {
+            Damage::Emptied => self.empty(),
+            Damage::ArchiveTruncated => self.change("truncate", &archive),
+            Damage::ByteOfArchiveChanged => self.change("flip", &archive),
+            Damage::ByteOfSegmentChanged => self.change("flip", &segments[1]),
+            Damage::SegmentMissing => self.change("delete", &segments[1]),
+            Damage::LastSegmentMissing => segments[2..].iter().for_each(|file| self.change("delete", file)),
+            Damage::AccessRevoked if self.bucket.is_some() => {
+                self.hosts
+                    .iter()
+                    .for_each(|host| host.write_settings(&self.settings.replace("KEY_ID=\"", "KEY_ID=\"OLD")));
+            }
+            Damage::AccessRevoked => self.hosts[0].break_destination(),
+        }
+    }
+
+    fn assert_test_fails(&self, case: &str) {
+        let outputs: Vec<_> = self.hosts.iter().map(|host| host.run(&self.line(VERIFY))).collect();
+        assert!(!outputs[0].status.success(), "{case}: {outputs:?}");
+        assert!(outputs[1..].iter().all(|output| output.stdout.starts_with(b"Nothing to do")), "{case}: {outputs:?}");
+        let leader = self.hosts[0].node;
+        assert_ne!(wait_problems(leader, &[&format!("backup-verified/{}", leader.name)]).headline, "Everything works");
+        assert!(self.on_leader("snapshot status").contains("unknown, because the weekly test has failed"), "{case}");
+    }
+
+    /// A later backup does not hide a lost segment. One after the failed test ends the failure, and the period begins after the gap.
+    fn lose_older_segment(&mut self) {
+        self.renew();
+        self.on_leader(VERIFY);
+        let from_index = |scene: &Self| scene.hosts[0].status()["restorable"]["from_index"].as_u64().unwrap();
+        let before = from_index(self);
+        self.damage(Damage::SegmentMissing);
+        self.on_leader(SAVE);
+        self.assert_test_fails("a gap before the newest archive");
+        for job in [SAVE, VERIFY, VERIFY] {
+            self.on_leader(job);
+        }
+        assert!(from_index(self) > before);
+    }
+
+    fn reset_settings_of_leader(&self) {
+        let leader = self.hosts[0].node;
+        let others = &self.hosts[1..];
+        assert!(others.iter().all(|host| !host.run(&self.line(ARCHIVE_LOG)).status.success()), "the leader does it");
+        // The report of its services. They do not run, because they would write outside of the test's directory.
+        let default = json!({ "location": DEFAULT_DESTINATION, "encryption": "" });
+        let report = json!({ "kind": "settings", "index": 0, "bytes": 0, "settings": { "destination": default, "log": default } });
+        assert_eq!(
+            leader.client().request("PUT", "/v1/cluster/backup", report.to_string().as_bytes()).unwrap().status,
+            200
+        );
+        let id = format!("backup-destination/{}", leader.name);
+        for host in others {
+            wait_problems(host.node, &[&id]);
+        }
+        for job in [SAVE, VERIFY] {
+            wait_until("one other server does the job", || {
+                let acting =
+                    others.iter().filter(|host| !host.done(&self.line(job)).starts_with("Nothing to do")).count();
+                so(acting == 1, format!("{acting} do: {job}"))
+            });
+        }
+        put(leader, "count", "later");
+        let index = &leader.get("/v1/kv/count").unwrap().json::<Value>()[0]["ModifyIndex"];
+        let get =
+            self.line(&format!("--server unix:///absent snapshot get TO count --at-index {index} --identity ../key"));
+        wait_until("the destination alone has the write", || {
+            others.iter().for_each(|host| drop(host.run(&self.line(ARCHIVE_LOG))));
+            let output = others[0].run(&get);
+            so(output.stdout.starts_with(b"later"), format!("{output:?}"))
+        });
+        assert_ne!(wait_problems(leader, &[&id]).headline, "Everything works");
+    }
+}
+
+fn no_damage_passes(is_bucket: bool, is_encrypted: bool) {
+    let cluster = Cluster::start(3);
+    let mut scene = Scene::new(&cluster, is_bucket, is_encrypted);
+    for damage in [
+        Damage::Emptied,
+        Damage::ArchiveTruncated,
+        Damage::ByteOfArchiveChanged,
+        Damage::ByteOfSegmentChanged,
+        Damage::SegmentMissing,
+        Damage::LastSegmentMissing,
+        Damage::AccessRevoked,
+    ] {
+        scene.renew();
+        scene.damage(damage);
+        scene.assert_test_fails(&format!("{damage:?}"));
+    }
+    scene.hosts.iter().for_each(|host| host.write_settings(&scene.settings));
+    if !is_bucket {
+        scene.hosts[0].mend_destination();
+    }
+    scene.lose_older_segment();
+    scene.reset_settings_of_leader();
+}
+
+#[test]
+fn no_damage_of_a_directory_passes_the_weekly_test() {
+    no_damage_passes(false, false);
+}
+
+#[test]
+fn no_damage_of_an_encrypted_directory_passes_the_weekly_test() {
+    no_damage_passes(false, true);
+}
+
+#[test]
+fn no_damage_of_a_bucket_passes_the_weekly_test() {
+    no_damage_passes(true, false);
+}
+
+#[test]
+fn no_damage_of_an_encrypted_bucket_passes_the_weekly_test() {
+    no_damage_passes(true, true);
+}
