@@ -48,7 +48,7 @@ export function service(view, name) {
     return h(
       'div.box.bad',
       { tabindex: -1 },
-      h('p', {}, 'Remove it from the catalog? If a file on the host defines it, it returns after systemctl reload konsul.'),
+      h('p', {}, 'Remove it from the catalog? If a file defines it, it returns after systemctl reload konsul.'),
       h(
         'div.actions',
         {},

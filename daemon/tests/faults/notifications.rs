@@ -249,6 +249,26 @@ fn a_failure_that_becomes_complete_and_a_dead_server_are_announced_by_their_name
 }
 
 #[test]
+fn a_failure_that_is_removed_or_put_into_maintenance_does_not_work_again() {
+    let cluster = Cluster::start(1);
+    let (node, webhook) = (&cluster.nodes[0], Webhook::start());
+    for (name, id, status) in
+        [("a", "a", "critical"), ("b", "b", "critical"), ("c", "c", "critical"), ("c", "c2", "passing")]
+    {
+        register(node, &json!({ "Name": name, "ID": id, "Check": { "TTL": "10m", "Status": status } }));
+    }
+    let _notifier = Notifier::start(&cluster, node, &webhook);
+    webhook.wait(&["failed service/a", "failed service/b", "failed service/c"]);
+    for route in ["service/deregister/a", "check/deregister/service:b", "service/maintenance/c?enable=true"] {
+        assert_eq!(ask(node, "", &format!("PUT /v1/agent/{route}"), "").status, 200);
+    }
+    let text = webhook.wait(&["ended service/a", "ended service/b", "ended service/c"]);
+    for expected in ["a was deregistered", "check of b was removed", "c still fails"] {
+        assert!(text.contains(expected) && !text.contains("works again"), "{text}");
+    }
+}
+
+#[test]
 fn a_cluster_without_a_leader_is_one_message_from_all_hosts_that_reach_each_other() {
     let cluster = Cluster::start(5);
     let webhook = Webhook::start();

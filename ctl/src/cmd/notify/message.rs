@@ -82,6 +82,29 @@ pub(super) struct Item {
     /// The next step for an operator.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) next: String,
+    /// How it ended. Only in messages about that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) ending: Option<Ending>,
+    /// The fingerprints of the checks that failed at the announcement. Only in the record.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) failing_checks: Vec<u32>,
+}
+
+/// How a problem has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Ending {
+    /// What has failed works again.
+    Recovered,
+    /// The service or host no longer exists.
+    Removed,
+    /// The service or host exists, but a failing check was removed, alone or with its instance.
+    CheckRemoved,
+    /// It still fails, and an operator has put it into maintenance.
+    Maintenance,
+    /// There is no evidence for any of these.
+    #[serde(other)]
+    Unknown,
 }
 
 /// Returns the text on one line, without control characters. A longer one loses its middle, because the end of an output gives the reason.
@@ -109,6 +132,8 @@ impl Item {
             hosts: Vec::new(),
             cause: String::new(),
             next: String::new(),
+            ending: None,
+            failing_checks: Vec::new(),
         }
     }
 
@@ -153,11 +178,17 @@ impl Item {
         let end_ms = self.until.unwrap_or(now_ms);
         let after = self.since.map(|since| Duration::from_millis(end_ms.saturating_sub(since)));
         let after = after.map(|after| format!(" after {}", HumanDuration(after))).unwrap_or_default();
-        match self.id.split_once('/') {
-            Some(("service" | "host" | "member", name)) => {
-                format!("{} works again{after}", shown_name(name.as_bytes()))
-            }
-            Some(_) | None => format!("ended{after}: {}", self.words()),
+        let (kind, name) = self.id.split_once('/').unwrap_or_default();
+        let name = shown_name(name.as_bytes());
+        match (self.ending.unwrap_or(Ending::Unknown), kind) {
+            (Ending::Recovered, "service" | "host" | "member") => format!("{name} works again{after}"),
+            (Ending::Recovered, _) => format!("ended{after}: {}", self.words()),
+            (Ending::Removed, "service") => format!("{name} was deregistered{after}, and has no instance"),
+            (Ending::Removed, _) => format!("{name} was removed{after}; until then: {}", self.words()),
+            (Ending::CheckRemoved, "service") => format!("a failing instance or check of {name} was removed{after}"),
+            (Ending::CheckRemoved, _) => format!("a failing check of {name} was removed{after}"),
+            (Ending::Maintenance, _) => format!("{name} still fails{after}, and is now in maintenance"),
+            (Ending::Unknown, _) => format!("no longer reported{after}: {}", self.words()),
         }
     }
 }
@@ -185,7 +216,11 @@ impl Message {
             }
             (0, ended) => format!("{name}{ended} problems have ended"),
             (begun, 0) => format!("{name}{begun} new problems"),
-            (begun, ended) => format!("{name}{begun} new problems, and {ended} have ended"),
+            (begun, ended) => {
+                let problems = if begun == 1 { "problem" } else { "problems" };
+                let have = if ended == 1 { "has" } else { "have" };
+                format!("{name}{begun} new {problems}, and {ended} {have} ended")
+            }
         };
         let mut left_out = more;
         for line in lines {
@@ -275,7 +310,12 @@ mod tests {
     const NOON_MS: u64 = 1_800_014_400_000;
 
     fn item(id: &str, text: &str, cause: &str) -> Item {
-        Item { since: Some(NOON_MS - 720_000), cause: one_line(cause), ..Item::new(id.to_owned(), text) }
+        Item {
+            since: Some(NOON_MS - 720_000),
+            ending: Some(Ending::Recovered),
+            cause: one_line(cause),
+            ..Item::new(id.to_owned(), text)
+        }
     }
 
     fn text(failed: Vec<Item>, ended: Vec<Item>) -> String {
@@ -294,7 +334,7 @@ mod tests {
         let earlier = Item { until: Some(NOON_MS - 420_000), ..db.clone() };
         assert_eq!(text(vec![], vec![earlier]), "dc1: db works again after 5 minutes", "the wait does not count");
         let backup = item("backup", "the cluster has no backup", "");
-        let both = "dc1: 1 new problems, and 1 have ended\ncritical: db is down on n2 since 11:48 UTC: no space\n\
+        let both = "dc1: 1 new problem, and 1 has ended\ncritical: db is down on n2 since 11:48 UTC: no space\n\
                     ended after 12 minutes: the cluster has no backup";
         assert_eq!(text(vec![db], vec![backup]), both);
     }

@@ -6,6 +6,7 @@
 //! knows about itself: see `outage`.
 
 mod delivery;
+mod ending;
 mod message;
 mod observer;
 mod outage;
@@ -24,13 +25,14 @@ use crate::{
 };
 use anyhow::bail;
 use delivery::{Failure, Outcome, SEND_MAX};
+use ending::Evidence;
 use konsul_api::{
     cluster::{ClusterStatus, Member, MemberState},
     number::majority,
     problems::Problems,
     text::shown_text,
 };
-use message::{Changes, Item, Message, one_line};
+use message::{Changes, Ending, Item, Message, one_line};
 use observer::{Observer, Patience};
 use outage::{Outage, uptime};
 #[cfg(test)]
@@ -240,6 +242,7 @@ impl<'c> Notifier<'c> {
             return Ok(());
         }
         if let Some(item) = self.outage.announced().cloned() {
+            let item = Item { ending: Some(Ending::Recovered), ..item };
             self.send_outage(cluster, Changes { ended: vec![item], ..Changes::default() }).await?;
         }
         self.outage.over(cluster, node)
@@ -286,11 +289,13 @@ impl<'c> Notifier<'c> {
         let is_new = stored.record.note_notifying(node, now_ms);
         self.outage.set_notifying(stored.record.notifying(now_ms))?;
         let patience = Patience { after: self.settings.after, later: self.later(is_leader) };
-        let mut due = self.observer.look(found, &stored.record.announced, Instant::now(), patience);
-        // Only the node itself knows when its certificate ends. All other problems are known to every node.
-        let is_known_here = |id: &str| id.strip_prefix("certificate/").is_none_or(|of| of == node);
-        due.ended.retain(|(id, _)| is_known_here(id));
-        let is_announced = stored.record.announce(&found.cluster, &due, now_ms);
+        let due = self.observer.look(found, &stored.record.announced, Instant::now(), patience);
+        let evidence = match (due.failed.is_empty(), due.ended.is_empty()) {
+            (true, true) => Evidence::default(),
+            (false, true) => Evidence::of_failures(client).await?,
+            (_, false) => Evidence::of_everything(client).await?,
+        };
+        let is_announced = stored.record.announce(&found.cluster, &due, &evidence, now_ms);
         // If another host has changed the record, the next round repeats this.
         let is_written = (is_announced || is_new) && stored.write(client).await?;
         Ok(is_written && is_announced)

@@ -110,7 +110,9 @@ impl Observer {
             }
         }
         due.failed.sort_by_key(|begun| begun.problem.severity);
-        for (id, item) in announced.iter().filter(|(id, _)| is_complete && !present.contains_key(id.as_str())) {
+        // Without a report of the leader, a member that answers looks healthy.
+        let is_known = is_complete && found.unknown.is_empty();
+        for (id, item) in announced.iter().filter(|(id, _)| is_known && !present.contains_key(id.as_str())) {
             let since = *self.absent.entry(id.clone()).or_insert(now);
             let absent_min = if item.comes_and_goes { after * 2 } else { after.min(ABSENT) };
             let ago = now.duration_since(since);
@@ -223,6 +225,16 @@ mod tests {
         assert_eq!(look(70, &[]), NOTHING);
         assert_eq!(look(129, &[]), NOTHING);
         assert_eq!(look(130, &[]), [vec![], vec!["web".to_owned()]]);
+    }
+
+    #[test]
+    fn nothing_ends_while_the_leader_does_not_report() {
+        let (mut observer, began) = (Observer::default(), Instant::now());
+        let known = announced(&problems(&["member/n2"]), false);
+        let found = Problems { unknown: vec!["no report".to_owned()], ..problems(&[]) };
+        for at_s in [0, 600] {
+            assert_eq!(observer.look(&found, &known, began + Duration::from_secs(at_s), PATIENCE).ended, []);
+        }
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use super::{
     delivery::Outcome,
+    ending::Evidence,
     message::{Changes, Item, Message},
     observer::Due,
 };
@@ -75,10 +76,11 @@ impl Stored {
 
 impl Record {
     /// Adds one message about these changes. Returns whether there is something to announce.
-    pub(super) fn announce(&mut self, cluster: &ClusterSummary, due: &Due<'_>, time: u64) -> bool {
+    pub(super) fn announce(&mut self, cluster: &ClusterSummary, due: &Due<'_>, evidence: &Evidence, time: u64) -> bool {
         let ended = |(id, ago): &(String, Duration)| {
+            let ending = Some(evidence.ending(self.announced.get(id)?)?);
             let item = self.announced.remove(id)?;
-            Some(Item { until: Some(time.saturating_sub(millis(*ago))), ..item })
+            Some(Item { until: Some(time.saturating_sub(millis(*ago))), ending, failing_checks: Vec::new(), ..item })
         };
         let ended: Vec<Item> = due.ended.iter().filter_map(ended).collect();
         let room = ANNOUNCED_MAX.saturating_sub(self.announced.len());
@@ -86,7 +88,9 @@ impl Record {
         if failed.is_empty() && ended.is_empty() {
             return false;
         }
-        self.announced.extend(failed.iter().map(|item| (item.id.clone(), item.without_details())));
+        let recorded =
+            |item: &Item| Item { failing_checks: evidence.failing_checks(&item.id), ..item.without_details() };
+        self.announced.extend(failed.iter().map(|item| (item.id.clone(), recorded(item))));
         self.created += 1;
         // The status of the cluster needs the same right as its id, and the notifier has read it before.
         let cluster_id = cluster.id.as_deref().unwrap_or_default();
@@ -180,7 +184,7 @@ pub(crate) fn text_about(found: &konsul_api::problems::Problems, now_ms: u64) ->
     let begun = |problem| super::message::Begun { problem, comes_and_goes: false };
     let failed = found.problems.iter().filter(is_cause).map(begun).collect();
     let mut record = Record::default();
-    record.announce(&found.cluster, &Due { failed, ended: vec![] }, now_ms);
+    record.announce(&found.cluster, &Due { failed, ended: vec![] }, &Evidence::default(), now_ms);
     record.first().map(|message| message.text)
 }
 
@@ -210,7 +214,7 @@ mod tests {
     fn announce(record: &mut Record, failed: &[&str], ended: &[&str]) -> bool {
         let found = found(failed);
         let ended = ended.iter().map(|id| ((*id).to_owned(), Duration::ZERO)).collect();
-        record.announce(&found.cluster, &Due { failed: begun(&found), ended }, 7)
+        record.announce(&found.cluster, &Due { failed: begun(&found), ended }, &Evidence::default(), 7)
     }
 
     #[test]
@@ -220,7 +224,7 @@ mod tests {
         announce(&mut record, &["n2"], &["web"]);
         let texts: Vec<&str> = record.queue.iter().map(|message| message.text.as_str()).collect();
         let first = "dc1: 2 new problems\ncritical: web fails: more\ncritical: db fails: more";
-        let second = "dc1: 1 new problems, and 1 have ended\ncritical: n2 fails: more\nended: web fails";
+        let second = "dc1: 1 new problem, and 1 has ended\ncritical: n2 fails: more\nended: web fails";
         assert_eq!(texts, [first, second]);
         assert_eq!(record.announced.keys().collect::<Vec<_>>(), ["db", "n2"]);
     }
@@ -230,7 +234,7 @@ mod tests {
         let first_id = |time| {
             let found = found(&["web"]);
             let mut record = Record::default();
-            record.announce(&found.cluster, &Due { failed: begun(&found), ended: vec![] }, time);
+            record.announce(&found.cluster, &Due { failed: begun(&found), ended: vec![] }, &Evidence::default(), time);
             record.first().expect("a message").id
         };
         assert_eq!([first_id(7), first_id(8)], ["c-7-1", "c-8-1"]);
