@@ -457,6 +457,14 @@ groups:
           summary: "{{ $value }} agents of {{ $labels.cluster }} are silent, many since the same time"
           description: "The network has probably failed, and not the hosts. After a minute their services are no longer found."
           runbook_url: file:///usr/share/konsul/runbooks/agent-silent.md
+      - alert: KonsulAgentDown
+        expr: max by (cluster, cluster_id) (konsul_agents_silent) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Silent agents in {{ $labels.cluster }}: {{ $value }}"
+          description: "Their services are not found. Start each host, or remove it from the cluster."
+          runbook_url: file:///usr/share/konsul/runbooks/agent-silent.md
       - alert: KonsulChecksLate
         expr: sum by (cluster, cluster_id, node) (increase(konsul_agent_checks_late_total[10m])) > 10
         for: 10m

@@ -43,6 +43,22 @@ tests:
               runbook_url: file:///usr/share/konsul/runbooks/agent-silent.md
       - { eval_time: 35m, alertname: KonsulAgentsSilent, exp_alerts: [] }
 
+  - name: one agent that stays silent, and one that reboots
+    interval: 1m
+    input_series:
+      - { series: 'konsul_agents_silent{cluster="calm", node="n1"}', values: "0x14 1x6 0x10" }
+      - { series: 'konsul_agents_silent{cluster="c", node="n1"}', values: "0x4 1x26" }
+    alert_rule_test:
+      - { eval_time: 9m, alertname: KonsulAgentDown, exp_alerts: [] }
+      - eval_time: 20m
+        alertname: KonsulAgentDown
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c }
+            exp_annotations:
+              summary: "Silent agents in c: 1"
+              description: "Their services are not found. Start each host, or remove it from the cluster."
+              runbook_url: file:///usr/share/konsul/runbooks/agent-silent.md
+
   - name: checks that are late for long, and a few after a start
     interval: 1m
     input_series:
