@@ -127,8 +127,8 @@ pub(crate) async fn run_address(address: &Address, context: &Context) -> anyhow:
         Address::Peers => {
             let peers: Vec<String> = context.client.get("/v1/status/peers").await?;
             context.output.result(&peers, || peers.join("\n"))?;
-            // As in Consul, the list is empty while the cluster has no leader.
-            Ok(if peers.is_empty() { leaderless::end(context).await } else { Exit::Done })
+            let leader: String = context.client.get("/v1/status/leader").await?;
+            Ok(if leader.is_empty() { leaderless::end(context).await } else { Exit::Done })
         }
     }
 }

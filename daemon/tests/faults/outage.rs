@@ -86,6 +86,7 @@ fn every_command_on_the_surviving_host_counts_the_nodes_that_answer() {
         let status = survivor.status()?;
         so(!status.has_quorum && status.failure_tolerance == 0, format!("{status:?}"))
     });
+    assert_eq!(survivor.get("/v1/status/peers").unwrap().json::<Vec<String>>().len(), 3, "as in Consul");
     let mut wrong = Vec::new();
     for (lines, expected) in [(&LEADERLESS[..], 10), (&ANSWERED[..], 0), (&["doctor"][..], 10)] {
         for line in lines {

@@ -20,9 +20,9 @@ fn leader(context: &Context, request: &ApiRequest<'_>) -> Response<Body> {
     request.serialized(&leader.map(|peer| peer.info.address().to_owned()).unwrap_or_default())
 }
 
-/// Returns the peer addresses of the voters, or none while no leader is known, as Consul does.
+/// Returns the peer addresses of the voters, also while no leader is known, as Consul does.
 fn peers(context: &Context, request: &ApiRequest<'_>) -> Response<Body> {
     let status = context.cluster.consensus.status();
-    let voters = status.members.iter().filter(|member| member.voter && status.leader.is_some());
+    let voters = status.members.iter().filter(|member| member.voter);
     request.serialized(&voters.map(|member| member.peer.info.address()).collect::<Vec<_>>())
 }
