@@ -20,7 +20,7 @@
 
 use super::env::{self, EnvError, EnvOptions};
 use super::full_disk::{FullDisk, is_full, is_read_only};
-use super::read_ahead::ReadAhead;
+use super::read_ahead::{ReadAhead, ScanBudget};
 use super::seal::Seal;
 use crate::durable;
 use crate::metrics::StorageMetrics;
@@ -280,7 +280,14 @@ impl Generations {
         let generation = self.open_dir(number)?;
         let store = generation.store();
         let mut progress = metrics.recovering(env::file_bytes(store.env()));
-        let mut advance = |record: Record<'_>| progress.advance(to_u64(record.key.len() + record.value.len()));
+        let mut budget = ScanBudget::new(env::file_bytes(store.env()));
+        let mut advance = |record: Record<'_>| {
+            let bytes = to_u64(record.key.len() + record.value.len());
+            progress.advance(bytes);
+            if budget.runs_out(bytes) {
+                generation.adapt_read_ahead();
+            }
+        };
         let checked = match seal {
             None => store.reset_checksum(advance),
             Some(_) => store.view().and_then(|view| {
@@ -291,6 +298,7 @@ impl Generations {
             }),
         };
         checked.map_err(|source| GenerationError::Check { source })?;
+        generation.adapt_read_ahead();
         Ok(generation)
     }
 
@@ -344,7 +352,7 @@ impl Generations {
         let closing = store.env().clone().prepare_for_closing();
         drop(store);
         closing.wait();
-        self.open_dir(number)
+        self.open_dir(number).inspect(Generation::adapt_read_ahead)
     }
 
     /// Syncs the state after the last write, so that it survives a stop of the machine.
@@ -399,10 +407,7 @@ impl Generations {
         let env = env::open(&path, &EnvOptions { map_bytes_max, ..self.options });
         let store = Store::open(env.map_err(|source| GenerationError::Env { source })?);
         let store = store.map_err(|source| GenerationError::Tables { source })?;
-        let generation =
-            Generation { number, path, store, read_ahead: ReadAhead::default(), is_untrimmed: AtomicBool::new(false) };
-        generation.adapt_read_ahead();
-        Ok(generation)
+        Ok(Generation { number, path, store, read_ahead: ReadAhead::default(), is_untrimmed: AtomicBool::new(false) })
     }
 
     fn read_trust(&self) -> Result<Result<Trusted, Distrust>, GenerationError> {

@@ -52,6 +52,42 @@ impl ReadAhead {
     }
 }
 
+/// Limits what a scan of all records may read from the disk with read-ahead. Records mostly lie in the order of the scan, and read-ahead
+/// then saves most requests to the disk. If they are scattered over a state that does not fit, it reads the file again and again.
+pub(super) struct ScanBudget {
+    /// The value of [`disk_bytes`] at which the budget has run out; `None`: it has.
+    disk_bytes_max: Option<u64>,
+    unchecked_bytes: u64,
+}
+
+impl ScanBudget {
+    /// The bytes of records between two looks at the counter of the kernel.
+    const CHECK_BYTES: u64 = 256 << 10;
+    /// How many times the scan may read the file.
+    const PASSES_MAX: u64 = 3;
+
+    pub(super) fn new(file_bytes: u64) -> ScanBudget {
+        let disk_bytes_max = disk_bytes().unwrap_or_default() + Self::PASSES_MAX * file_bytes;
+        ScanBudget { disk_bytes_max: Some(disk_bytes_max), unchecked_bytes: 0 }
+    }
+
+    /// Counts a record. Returns `true` once: when the budget runs out, or if the kernel does not count.
+    pub(super) fn runs_out(&mut self, record_bytes: u64) -> bool {
+        self.unchecked_bytes += record_bytes;
+        if self.unchecked_bytes < Self::CHECK_BYTES {
+            return false;
+        }
+        self.unchecked_bytes = 0;
+        self.disk_bytes_max.take_if(|max| disk_bytes().is_none_or(|read| read >= *max)).is_some()
+    }
+}
+
+/// Returns the bytes that this thread has read from disks.
+fn disk_bytes() -> Option<u64> {
+    let counters = fs::read_to_string("/proc/thread-self/io").ok()?;
+    counters.lines().find_map(|line| line.strip_prefix("read_bytes: "))?.parse().ok()
+}
+
 /// Returns the addresses at which the file is mapped. LMDB does not expose them, but its values point into the map.
 fn map_of(view: &View) -> Result<Range<usize>, Box<dyn Error>> {
     let (log_id, _) = view.position()?.ok_or("the state is empty")?;
@@ -72,6 +108,14 @@ mod tests {
     use super::*;
     use crate::storage::EnvOptions;
     use konsul_state::Index;
+
+    #[test]
+    fn a_scan_reads_ahead_until_its_budget_runs_out() {
+        let mut spent = ScanBudget::new(0);
+        let records = [1, ScanBudget::CHECK_BYTES, ScanBudget::CHECK_BYTES];
+        assert_eq!(records.map(|bytes| spent.runs_out(bytes)), [false, true, false]);
+        assert_eq!(ScanBudget::new(1 << 40).runs_out(ScanBudget::CHECK_BYTES), disk_bytes().is_none());
+    }
 
     #[test]
     fn the_kernel_reads_ahead_only_while_the_state_fits() {
