@@ -24,6 +24,7 @@ pub mod leader;
 mod mangled;
 pub mod metrics;
 pub mod node;
+pub mod open_files;
 mod prepared_query;
 mod problems;
 pub mod shutdown;

@@ -3,6 +3,7 @@
 use clap::Parser;
 use konsuld::config::{Args, Loaded, Printed};
 use konsuld::node::{AgentHost, End, Node, NodeError, TraceCollector, offline};
+use konsuld::open_files;
 use konsuld::shutdown::{self, Hangups};
 use konsuld::storage;
 use konsuld::telemetry::{self, trace};
@@ -69,6 +70,7 @@ fn main() -> ExitCode {
     for warning in loaded.warnings() {
         tracing::warn!("{warning}");
     }
+    open_files::raise_limit();
     // A restarted node is better than a partly working one.
     telemetry::abort_on_panic();
     if let Some(traces) = &loaded.config().traces {
@@ -120,8 +122,9 @@ async fn run(loaded: Loaded, http: &Handle, stop: CancellationToken, hangups: Ha
         Err(error) => return failed(&error, FAILED),
     }
     // Verifies and recovers the storage. No port is open yet.
-    let node = match Node::open(loaded) {
+    let node = match Box::pin(Node::open(loaded, &stop)).await {
         Ok(node) => node,
+        Err(NodeError::Stopped) => return ExitCode::SUCCESS,
         Err(error @ NodeError::LeftBehind { .. }) => return failed(&error, REMOVED),
         Err(error) if error.needs_newer() => return failed(&error, TOO_OLD),
         Err(error) => return failed(&error, FAILED),
@@ -131,11 +134,11 @@ async fn run(loaded: Loaded, http: &Handle, stop: CancellationToken, hangups: Ha
         Err(_) if stop.is_cancelled() => return ExitCode::SUCCESS,
         Err(NodeError::JoinedAsAgent) => {
             tracing::info!("this host has joined a cluster without becoming a member, and starts again");
-            return start_again();
+            return start_again(&stop);
         }
         Err(joined @ NodeError::JoinedDatacenter { .. }) => {
             tracing::info!("{joined}");
-            return start_again();
+            return start_again(&stop);
         }
         Err(error) if error.is_port_taken() => return failed(&error, BAD_CONFIG),
         Err(error) => return failed(&error, FAILED),
@@ -144,7 +147,7 @@ async fn run(loaded: Loaded, http: &Handle, stop: CancellationToken, hangups: Ha
     if end.drains() {
         running.drain().await;
     }
-    ended(end)
+    ended(end, &stop)
 }
 
 /// Runs a host that belongs to a cluster without being a member.
@@ -164,14 +167,14 @@ async fn run_agent(
     let end = running.until_stopped(&stop).await;
     // An operator may have given a token for the next start to a host that leaves.
     let has_token = running.drain().await;
-    ended(if has_token && end == End::Left { End::StartsAgain } else { end })
+    ended(if has_token && end == End::Left { End::StartsAgain } else { end }, &stop)
 }
 
 /// Returns the exit code, or starts this program again.
-fn ended(end: End) -> ExitCode {
+fn ended(end: End, stop: &CancellationToken) -> ExitCode {
     match end {
         End::Requested => ExitCode::SUCCESS,
-        End::StartsAgain => start_again(),
+        End::StartsAgain => start_again(stop),
         // Without a service manager, the exit code is that of every removed host.
         End::Left if std::env::var_os("NOTIFY_SOCKET").is_some() => ExitCode::from(LEFT),
         End::Left | End::Removed | End::Excluded => ExitCode::from(REMOVED),
@@ -181,9 +184,13 @@ fn ended(end: End) -> ExitCode {
 }
 
 /// Starts this program again. Returns the exit code if the service manager does that.
-fn start_again() -> ExitCode {
+fn start_again(stop: &CancellationToken) -> ExitCode {
     trace::flush();
     telemetry::flush();
+    // The next process would not know of a signal that this one has received.
+    if stop.is_cancelled() {
+        return ExitCode::SUCCESS;
+    }
     match shutdown::start_again() {
         // The service manager treats this exit code as a failure, and restarts the process.
         Ok(()) => ExitCode::from(FAILED),

@@ -28,6 +28,7 @@ const FLOORS: [&[&str]; 13] = [
         "telemetry",
         "text_file",
         "raft_types",
+        "open_files",
     ],
     &["metrics", "tls", "watch"],
     &["fetch", "upstream"],

@@ -73,6 +73,10 @@ pub(super) async fn serve<A: Answers>(listener: std::net::TcpListener, responder
     let stop = connections.stop.clone();
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         match accepted {
+            Ok((stream, client)) if crate::open_files::is_reserved(&stream) => {
+                responder.metrics().refused_connections.inc();
+                tracing::debug!(%client, "too many DNS connections for the limit of open files");
+            }
             Ok((stream, client)) => match connections.places.enter(household(client.ip().to_canonical())) {
                 Some(place) => {
                     let responder = Rc::clone(&responder);

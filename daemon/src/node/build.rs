@@ -6,7 +6,7 @@ use crate::clock::Clock;
 use crate::cluster::datacenter::{Datacenter, ToldDatacenter};
 use crate::cluster::enrol::EnrollerParts;
 use crate::cluster::entry::Newcomer;
-use crate::cluster::identity::{IdentityError, IdentityFiles};
+use crate::cluster::identity::{IdentityError, IdentityFiles, LOST_IDENTITY_ADVICE};
 use crate::cluster::liveness::AgentLiveness;
 use crate::cluster::{Former, FoundingPromise, NewNode};
 use crate::config::{Config, Form, TlsMode};
@@ -52,10 +52,7 @@ pub enum TransportError {
     Tls(#[from] TlsError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    #[error(
-        "{path}, which contains this member's identity, is missing; restore it, or remove the data directory and join \
-         the cluster again"
-    )]
+    #[error("{path}, which contains this member's identity, is missing; {LOST_IDENTITY_ADVICE}")]
     Lost { path: PathBuf },
 }
 

@@ -49,8 +49,8 @@ pub(super) fn advice(dir: &Path, error: &(dyn Error + 'static)) -> String {
         let backup = newest_backup(dir).map_or_else(String::new, |file| format!(", {}", file.display()));
         let dir = dir.display();
         return format!(
-            " (if the cluster has other members, move {dir} away, and this node joins as a new member; if it was the only one, keep {dir} \
-             and restore the newest backup{backup}: see the runbook corrupted-storage)"
+            " (keep {dir}: this node joins again at a start at which a majority admits it, or else needs a new token; if it was the only member, \
+            restore the newest backup{backup}: see the runbook corrupted-storage)"
         );
     }
     if kind == Some(io::ErrorKind::ReadOnlyFilesystem)

@@ -2,11 +2,13 @@
 
 use super::build;
 use super::member_address::MemberAddress;
+use super::member_file::MemberFileWriter;
 use crate::backup;
 use crate::cluster::discovery::Discovery;
 use crate::cluster::leader_search;
 use crate::config::Config;
 use crate::leader::{self, LeaderDeps};
+use crate::problems::record_two_voters;
 use crate::raft::Consensus;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -15,6 +17,10 @@ use tokio_util::task::TaskTracker;
 pub(super) fn begin(duties: LeaderDeps, config: &Config, tasks: &TaskTracker, stop: &CancellationToken) {
     let (consensus, metrics, clock) = (duties.consensus.clone(), duties.metrics.clone(), duties.clock);
     tasks.spawn(duties.agents.clone().run(consensus.clone(), stop.clone()));
+    let data_dir = config.storage.data_dir.clone();
+    let writer = MemberFileWriter { consensus: consensus.clone(), authority: duties.authority.clone(), data_dir };
+    tasks.spawn(writer.run(stop.clone()));
+    tasks.spawn(stop.clone().run_until_cancelled_owned(Box::pin(record_two_voters(consensus.clone(), clock))));
     tasks.spawn(leader::run(duties, stop.clone()));
     follow_address(&consensus, config, tasks, stop);
     tasks.spawn(backup::follow(consensus.clone(), metrics.backup.clone(), stop.clone()));

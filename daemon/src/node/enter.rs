@@ -135,7 +135,7 @@ impl Node {
     }
 
     /// Waits for a cluster that admits this node. If that takes longer than `patience`, the node is reported as ready.
-    async fn report_ready<T>(&self, joined: impl Future<Output = T>, patience: Duration) -> T {
+    pub(super) async fn report_ready<T>(&self, joined: impl Future<Output = T>, patience: Duration) -> T {
         let mut joined = pin!(joined);
         match timeout(patience, &mut joined).await {
             Ok(joined) => joined,

@@ -5,6 +5,7 @@ mod authority;
 mod build;
 mod catalog;
 mod collector;
+mod damaged_log;
 mod data_dir;
 mod datacenter;
 mod duties;
@@ -14,6 +15,7 @@ mod handler;
 mod host_address;
 mod listen;
 mod member_address;
+mod member_file;
 mod member_reply;
 pub mod offline;
 mod opening;
@@ -42,7 +44,7 @@ use crate::peer::{Pool, Transport};
 use crate::raft::{Consensus, StartError, begin_drain};
 use crate::storage::{self, Identity, OpenError, Space, SpaceConfig, Storage, StorageConfig};
 use crate::systemd::{Passed, SocketsError, Supervisor};
-use crate::telemetry::events;
+use crate::telemetry::{chain, events};
 use crate::text_file;
 use crate::tls::{ClientTls, Tls, TlsError, warn_if_exposed};
 use crate::watch::Watches;
@@ -223,7 +225,7 @@ impl NodeError {
 
 impl Node {
     /// Opens the storage, verifies it and recovers it. No port is opened yet.
-    pub fn open(loaded: Loaded) -> Result<Node, NodeError> {
+    pub async fn open(loaded: Loaded, stop: &CancellationToken) -> Result<Node, NodeError> {
         let mut passed = listen::passed()?;
         let started = supervise::start();
         let (supervisor, conditions) = started.map_err(|source| NodeError::Supervisor { source })?;
@@ -246,7 +248,7 @@ impl Node {
             reserve_bytes: config.storage.free_reserve_bytes,
             ballast_bytes: config.storage.ballast_bytes,
         };
-        let storage = open_storage(&config, &wanted, &metrics)?;
+        let storage = open_storage(&config, &wanted, &metrics, stop).await?;
         data_dir::warn_if_of_another_user(&wanted.data_dir);
         if let Some(dir) = storage.unwitnessed() {
             supervisor.keep(listen::STATE, dir.map_err(|source| NodeError::Witness { source })?);
@@ -304,8 +306,9 @@ impl Node {
     ) -> Result<Identity, NodeError> {
         let seat = build::seat(&self.config);
         lobby.now("joining the cluster of its static peers, or forming it with them", false);
+        let joined = Box::pin(cluster::begin(&seat, pool, handler.promise()));
         let (identity, told) = tokio::select! {
-            joined = cluster::begin(&seat, pool, handler.promise()) => joined,
+            joined = self.report_ready(joined, supervise::LEADER_TIMEOUT) => joined,
             () = stop.cancelled() => return Err(NodeError::Stopped),
         };
         let stored = datacenter::store(&self.config, &told);
@@ -447,15 +450,26 @@ fn wanted_storage(config: &Config, passed: &mut Passed) -> Result<StorageConfig,
     Ok(StorageConfig { witnesses: kept.into_iter().map(Arc::new).collect(), ..config.storage() })
 }
 
-/// Opens the storage. If it is damaged beyond repair and other nodes have the data, it is moved aside.
-fn open_storage(config: &Config, wanted: &StorageConfig, metrics: &Metrics) -> Result<Storage, NodeError> {
+/// Opens the storage. If it is damaged beyond repair and a majority has the data, it is moved aside.
+async fn open_storage(
+    config: &Config,
+    wanted: &StorageConfig,
+    metrics: &Metrics,
+    stop: &CancellationToken,
+) -> Result<Storage, NodeError> {
     storage::distrust_after_memory_fault(&wanted.state_dir);
     let open = || Storage::open(wanted, Watches::new(), &metrics.storage);
     let failed = |source| NodeError::Storage { data_dir: wanted.data_dir.clone(), source };
     let storage = match open() {
-        Err(damage) if damage.is_damage() && config.cluster.peers.len() > 1 => {
-            let name = format!("damaged-{}", Clock::start().wall().as_millis());
-            let aside = Storage::quarantine(wanted, &name).map_err(failed)?;
+        Err(damage) if damage.is_damage() => {
+            let moved = stop.run_until_cancelled(Box::pin(damaged_log::set_aside(config, wanted))).await;
+            let aside = match moved.ok_or(NodeError::Stopped)? {
+                Ok(aside) => aside,
+                Err(error) => {
+                    tracing::warn!(why = chain(&error), "this node cannot join its cluster again by itself");
+                    return Err(failed(damage));
+                }
+            };
             tracing::error!(
                 message_id = events::STORAGE_DAMAGED,
                 error = %damage,

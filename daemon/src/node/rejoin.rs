@@ -36,7 +36,7 @@ const CONTACTS: usize = 5;
 /// Pause between two attempts to reach a leader.
 const PAUSE: Duration = Duration::from_secs(1);
 /// The name of the event in the audit.
-const EVENT: &str = "member.rejoin";
+pub(super) const EVENT: &str = "member.rejoin";
 
 /// The reason why the node cannot leave yet.
 #[derive(Debug, thiserror::Error)]
@@ -130,29 +130,33 @@ impl Rejoin {
     /// Creates a token that only one node can use: this one.
     async fn token(&self, authority: &Authority, leader: &Peer, now_ms: u64) -> Result<Token, NotYet> {
         let pin = authority.pin()?.ok_or(NotYet::NoAuthority)?;
-        let token = token::generate(Purpose::Join { pin }, self.contacts(leader), &SystemRandom::new())?;
-        let life_ms = millis(TOKEN_LIFE);
-        let create = CreateJoinToken {
-            id: token.id().bytes(),
-            key: token::public_key(&token),
-            role: if self.consensus.membership().stays_learner() { JoinRole::Learner } else { JoinRole::Voter },
-            uses_max: 1,
-            created_ms: now_ms,
-            expires_ms: now_ms.saturating_add(life_ms),
-            by: &self.consensus.identity().name,
-            from: "",
-        };
+        let identity = self.consensus.identity();
+        let members = self.consensus.status().members.into_iter().map(|member| member.peer);
+        let others = members.filter(|peer| peer.id != identity.node_id).map(|peer| peer.info.rpc);
+        let token = token::generate(Purpose::Join { pin }, contacts(&leader.info.rpc, others), &SystemRandom::new())?;
+        let create = creation(&token, &identity.name, self.consensus.membership().stays_learner(), now_ms);
         let (_, created) = self.consensus.propose_to_any(&create).await.ok_or(NotYet::NoLeader)?;
         created.map(|()| token).map_err(NotYet::NoToken)
     }
+}
 
-    /// Returns the addresses for the token. The leader is the first, because it decides about joins.
-    fn contacts(&self, leader: &Peer) -> Vec<String> {
-        let myself = self.consensus.identity().node_id;
-        let others = self.consensus.status().members.into_iter().map(|member| member.peer);
-        let others = others.filter(|peer| peer.id != myself && peer.id != leader.id).map(|peer| peer.info.rpc);
-        let all = std::iter::once(leader.info.rpc.clone()).chain(others);
-        all.filter(|rpc| is_contact(rpc)).take(CONTACTS).collect()
+/// Returns the addresses for the token. The leader is the first, because it decides about joins.
+pub(super) fn contacts(leader: &str, others: impl Iterator<Item = String>) -> Vec<String> {
+    let all = std::iter::once(leader.to_owned()).chain(others.filter(|rpc| rpc != leader));
+    all.filter(|rpc| is_contact(rpc)).take(CONTACTS).collect()
+}
+
+/// Returns the command that makes the token valid for one join of the node with this name.
+pub(super) fn creation<'a>(token: &Token, name: &'a str, stays_learner: bool, now_ms: u64) -> CreateJoinToken<'a> {
+    CreateJoinToken {
+        id: token.id().bytes(),
+        key: token::public_key(token),
+        role: if stays_learner { JoinRole::Learner } else { JoinRole::Voter },
+        uses_max: 1,
+        created_ms: now_ms,
+        expires_ms: now_ms.saturating_add(millis(TOKEN_LIFE)),
+        by: name,
+        from: "",
     }
 }
 

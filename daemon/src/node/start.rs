@@ -124,6 +124,8 @@ impl Node {
         conditions.member.met();
         // Boxed because this future is large, which keeps the future of `start` small.
         let member = Box::pin(self.begin_consensus(&mut open, identity, stop)).await?;
+        let unblock = supervise::end_start_without_leader(member.consensus.clone(), member.supervisor.clone());
+        work.tasks.spawn(work.stop.clone().run_until_cancelled_owned(unblock));
         member.admit_others(&open, &work, stop).await;
         member.answer(open, files, work, (asked, conditions.caught_up), stop).await
     }

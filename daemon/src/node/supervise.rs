@@ -18,6 +18,9 @@ use tokio_util::task::TaskTracker;
 /// Pause between two checks whether this node has caught up, if the leader answers at once.
 const LOOK: Duration = Duration::from_millis(100);
 
+/// How long the service manager waits for a node that reaches no leader.
+pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Interval for measuring the delay of a runtime. On a server, a short delay can cause an election.
 pub(super) const SERVER_NAP: Duration = Duration::from_millis(250);
 /// On an agent, only seconds matter, and the measurement would be most of its work.
@@ -135,6 +138,23 @@ pub(super) async fn catch_up(consensus: Consensus, latch: Latch, stop: Cancellat
         let error = telemetry::chain(&error);
         tracing::warn!(%error, "this node could not release the restart lock; other nodes have to wait until it \
                                 expires");
+    }
+}
+
+/// Reports the start as complete if this node stays without a leader, or fenced. That can last for ever, and the boot of the host waits
+/// for the start. `/health/ready` continues to fail.
+pub(super) async fn end_start_without_leader(consensus: Consensus, supervisor: Supervisor) {
+    let mut last_contact = Instant::now();
+    while !supervisor.is_ready() {
+        if consensus.leader().is_some() && consensus.fenced().is_none() {
+            last_contact = Instant::now();
+        } else if last_contact.elapsed() >= LEADER_TIMEOUT {
+            tracing::warn!(
+                "this node cannot catch up with a leader; its start counts as complete, and it continues to wait"
+            );
+            supervisor.ready_for_people();
+        }
+        tokio::time::sleep(LOOK).await;
     }
 }
 

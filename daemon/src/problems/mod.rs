@@ -2,8 +2,8 @@
 //!
 //! `catalog` finds services and hosts that do not work, `cluster` members, backups and certificates that need an operator, `disks` a lack
 //! of space or speed, `settings` hosts with a wrong configuration, and `split` a second cluster after a recovery. `answer` says which one
-//! explains which, and puts them into words, so that the page, notifications and `konsulctl` say the same. All are pure functions. Their
-//! limits are those of the alerts in `grafana/alerts`.
+//! explains which, and puts them into words, so that the page, notifications and `konsulctl` say the same. All are pure functions,
+//! except that `two_voters` keeps a record. Their limits are those of the alerts in `grafana/alerts`.
 
 mod answer;
 mod backups;
@@ -14,6 +14,7 @@ mod settings;
 mod split;
 #[cfg(test)]
 mod tests;
+mod two_voters;
 
 use crate::acl::{Guard, Sight, shown_mode};
 use crate::backup::{Done, Reported, failures};
@@ -29,6 +30,7 @@ use konsul_state::{Level, Resource, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use cluster::Certificates;
+pub(crate) use two_voters::record_two_voters;
 
 /// The most problems in an answer without `?all`.
 pub(crate) const PROBLEMS_MAX: usize = 100;
@@ -91,6 +93,7 @@ fn everything(view: &View, facts: &Facts, reported: &Reported) -> Result<Vec<Pro
     disks::name(&mut found, status, &facts.disks);
     found.extend(facts.full_state.as_deref().map(disks::full_state));
     found.extend(settings::ignored_files(view)?);
+    found.extend(two_voters::find(two_voters::recorded(view)?.0, status));
     found.extend(split::find(view)?);
     found.extend(settings::other_datacenters(&facts.datacenters));
     found.extend(cluster::backups(reported, times));

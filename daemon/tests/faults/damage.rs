@@ -1,5 +1,6 @@
 //! Damaged bytes on the disk, and disks that are restored to an older state.
 
+mod damaged_log;
 mod restored_disk;
 mod state;
 

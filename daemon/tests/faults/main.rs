@@ -50,6 +50,7 @@ mod partial_partition;
 mod partition;
 mod pause;
 mod point_in_time;
+mod process;
 mod recovery;
 mod recovery_mistakes;
 mod refusals;

@@ -84,15 +84,20 @@ fn a_voter_without_a_majority_is_not_ready_and_is_given_time() {
         messages.extend(manager.messages_until(extended));
     }
     assert!(!messages.iter().any(|message| message == "READY=1" || message.contains("RELOADING")), "{messages:?}");
-    let _n1 = quiet(0);
-    let _n2 = quiet(1);
+    let others = [quiet(0), quiet(1)];
     let messages = manager.messages_until(|message| message == "READY=1");
     let status = messages.iter().rev().find(|message| message.starts_with("STATUS=")).cloned();
     let status = status.unwrap_or_else(|| messages.join(", "));
     let leads = status.starts_with("STATUS=leader, ");
     let follows = [" of n1, term ", " of n2, term "].iter().any(|of| status.contains(of));
     assert!(leads || follows, "{status}");
+
+    // If the others stay away, the boot of the host continues.
     n3.stop();
+    drop(others);
+    let _n3 = first(2);
+    manager.messages_until(|message| message == "READY=1");
+    assert!(ready(2).is_err());
 }
 
 #[test]

@@ -14,6 +14,7 @@ mod index_jump;
 mod members;
 mod membership;
 mod messages;
+mod propose_at;
 mod proposer;
 mod reach;
 mod reads;
@@ -41,6 +42,7 @@ pub use messages::{
     Committed, Compared, Comparison, DiskSpeed, Done, Examined, FenceStatus, MembershipDone, MembershipError,
     MembershipOp, MembershipRequest, NotCommitted, Standing,
 };
+pub use propose_at::propose_at;
 pub use proposer::ProposeError;
 pub use reach::reach_at;
 pub use reads::{ReadError, ReadPermit};

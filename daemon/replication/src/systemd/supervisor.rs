@@ -137,6 +137,11 @@ impl Supervisor {
         }
     }
 
+    /// Returns whether the node has been reported as ready.
+    pub fn is_ready(&self) -> bool {
+        self.shared.missing().is_none()
+    }
+
     /// Asks the service manager to keep this descriptor until the service is stopped, and to pass it to the next process under this
     /// name.
     pub fn keep(&self, name: &'static str, fd: OwnedFd) {

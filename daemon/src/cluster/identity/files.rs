@@ -16,21 +16,22 @@ use sha2::{Digest as _, Sha256};
 use std::io;
 use std::path::{Path, PathBuf};
 
+/// The advice for a damaged or missing file. The data of the node is intact, and may be the only copy.
+pub const LOST_IDENTITY_ADVICE: &str =
+    "keep the data directory, and restore the file or see the runbook corrupted-storage";
+
 /// The reason why an identity cannot be stored or loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error("read {path}")]
     Read { path: PathBuf, source: io::Error },
-    #[error("{path} is not a PEM file; restore it, or remove the data directory and join the cluster again")]
+    #[error("{path} is not a PEM file; {LOST_IDENTITY_ADVICE}")]
     NotPem { path: PathBuf, source: pem::Error },
-    #[error("{path} contains no certificate; restore it, or remove the data directory and join the cluster again")]
+    #[error("{path} contains no certificate; {LOST_IDENTITY_ADVICE}")]
     Empty { path: PathBuf },
     #[error("{path}")]
     NotX509 { path: PathBuf, source: NotX509 },
-    #[error(
-        "{path} does not contain the key of this node's certificate; restore it, or remove the data directory and join \
-         the cluster again"
-    )]
+    #[error("{path} does not contain the key of this node's certificate; {LOST_IDENTITY_ADVICE}")]
     NoKey { path: PathBuf },
     #[error("{path} is not a valid key for joining; remove it")]
     Key { path: PathBuf, source: rcgen::Error },

@@ -31,7 +31,7 @@ mod secret_sealer;
 pub use authority::{Authority, AuthorityError, Stored};
 pub use certificate_files::{CertificateFiles, Read};
 pub use certificate_status::{CertificateStatus, OwnCertificate};
-pub use files::{IdentityError, IdentityFiles, pem};
+pub use files::{IdentityError, IdentityFiles, LOST_IDENTITY_ADVICE, pem};
 pub use join_setup::{JoinSetup, JoinSetupError, JoinSetupParts, PeerPort};
 pub use message::{MemberAnswer, MemberRequest, Shown, Signed, Waiting};
 pub use new_authority::{FoundError, found};

@@ -3,6 +3,7 @@
 
 use crate::clock::rate::household;
 use crate::http::limits::LiveLimits;
+use crate::open_files;
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
 use prometheus_client::metrics::counter::Counter;
@@ -120,7 +121,7 @@ impl Admission {
     pub(crate) fn enter(self: &Arc<Admission>, client: IpAddr) -> Result<ConnectionSlot, Full> {
         let (max, per_client_max) = {
             let limits = self.limits.now();
-            (limits.connections_max, limits.connections_per_client_max)
+            (limits.connections_max.min(open_files::connections_max()), limits.connections_per_client_max)
         };
         let client = household(client.to_canonical());
         let mut open = lock(&self.open);

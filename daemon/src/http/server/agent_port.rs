@@ -39,7 +39,8 @@ pub(super) async fn accept(mut agents: mpsc::Receiver<AgentConnection>, server: 
     // Counted by the key of their host.
     let places = Places::new(CONNECTIONS_MAX, CONNECTIONS_PER_HOST_MAX);
     while let Some(connection) = agents.recv().await {
-        let Some(place) = places.enter(connection.spki) else {
+        let is_reserved = crate::open_files::is_reserved(connection.stream.get_ref().0);
+        let Some(place) = places.enter(connection.spki).filter(|_| !is_reserved) else {
             server.refused().connections.inc();
             tracing::debug!(host = connection.name, "too many connections from agents");
             continue;

@@ -234,7 +234,9 @@ impl Server {
     /// Reserves a place for a new connection. If there is none, the connection is closed at once, as in Consul: reading the request only to
     /// refuse it would not protect the node.
     fn admit(&self, admission: &Arc<Admission>, stream: &TcpStream, client: SocketAddr) -> Option<ConnectionSlot> {
-        match admission.enter(client.ip()) {
+        let entered =
+            if crate::open_files::is_reserved(stream) { Err(Full::Total) } else { admission.enter(client.ip()) };
+        match entered {
             Ok(place) => {
                 if let Err(error) = stream.set_nodelay(true) {
                     tracing::debug!(%client, %error, "large responses may be delayed");
@@ -243,7 +245,7 @@ impl Server {
             }
             Err(Full::Total) => {
                 self.refused().connections.inc();
-                tracing::debug!(%client, "too many connections: raise `http.connections_max`");
+                tracing::debug!(%client, "too many connections: raise `http.connections_max`, or the limit of open files");
             }
             Err(Full::Client) => {
                 self.refused().connections_per_client.inc();

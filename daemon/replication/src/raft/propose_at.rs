@@ -1,0 +1,25 @@
+//! Proposes a command for a member whose consensus cannot run.
+
+use super::messages::{Answer as _, Answered, Committed, NotCommitted, Request};
+use crate::peer::Pool;
+use bytes::Bytes;
+use konsul_api::error::innermost;
+use konsul_state::Proposal;
+use std::time::Duration;
+
+/// Proposes a command to the member at this address, which has to be the leader. The error is the reason in words. After an error, the
+/// command may still be committed.
+pub async fn propose_at<P: Proposal>(
+    pool: &Pool,
+    address: &str,
+    proposal: &P,
+    limit: Duration,
+) -> Result<P::Outcome, String> {
+    let mut command = Vec::new();
+    proposal.encode(&mut command);
+    let request = Bytes::from(Request::Propose { command: &command }.encode());
+    let (_, answer) = pool.call_at(address, request, limit).await.map_err(|error| innermost(&error))?;
+    let answer = Answered::<Result<Committed, NotCommitted>>::decode(&answer).map_err(|error| error.to_string())?;
+    let committed = answer.map_err(|refusal| refusal.to_string())?.map_err(|error| error.to_string())?;
+    P::outcome(committed.outcome).map_err(|error| error.to_string())
+}

@@ -1,0 +1,110 @@
+//! Lets a node with a damaged log join its cluster again, in the way that `rejoin` describes.
+//!
+//! The consensus of this node does not run. So a commit proves that the other members are a majority, whose leader has every acknowledged
+//! write. Without that proof the files stay in place, because they may be the best copy that is left.
+
+use super::build::{self, TransportError};
+use super::member_file::MemberFile;
+use super::rejoin::{self, EVENT};
+use crate::clock::Clock;
+use crate::cluster::token::{self, NoRandomness, Purpose, Token};
+use crate::config::Config;
+use crate::durable::DurableError;
+use crate::metrics::PeerMetrics;
+use crate::peer::{LocalIdentity, Pool};
+use crate::raft::propose_at;
+use crate::storage::{self, OpenError, Storage, StorageConfig};
+use konsul_state::AuditEvent;
+use ring::rand::SystemRandom;
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
+
+/// How long the others may take to start and to elect a leader. Then this process ends, and the service manager starts the next attempt.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const WHY: &str = "its log is damaged";
+
+/// The reason why the damaged data was not set aside.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SetAsideError {
+    #[error("this node knows no other member")]
+    Alone,
+    #[error("read member.json")]
+    MemberFile(#[from] io::Error),
+    #[error("read the certificates of this node")]
+    Transport(#[from] TransportError),
+    #[error("no majority has confirmed that it has the data ({replies})")]
+    NoMajority { replies: String },
+    #[error(transparent)]
+    Randomness(#[from] NoRandomness),
+    #[error("create a join token for this node: {why}")]
+    NoToken { why: String },
+    #[error("prepare the join")]
+    Prepare(#[from] DurableError),
+    #[error("move the data aside")]
+    Move(#[from] OpenError),
+}
+
+/// Moves the data aside if the cluster can do without it, and leaves a token if the node needs one to join. Returns the new place.
+pub(super) async fn set_aside(config: &Config, wanted: &StorageConfig) -> Result<PathBuf, SetAsideError> {
+    let has_static_peers = config.cluster.peers.len() > 1;
+    let token = match MemberFile::load(&wanted.data_dir)? {
+        Some(member) if has_static_peers || member.pin.is_some() => ask_cluster(config, &member).await?,
+        // The last process was older than 0.5.0, or has never reached its cluster. Those versions move the data without asking.
+        None if has_static_peers => None,
+        Some(_) | None => return Err(SetAsideError::Alone),
+    };
+    let name = format!("damaged-{}", Clock::start().wall().as_millis());
+    let Some(token) = token else { return Ok(Storage::quarantine(wanted, &name)?) };
+    rejoin::keep_token(&wanted.data_dir, &token)?;
+    // This also moves the certificate with the former id, and the next start completes it after a crash.
+    storage::set_aside_later(&wanted.data_dir, WHY)?;
+    storage::set_aside_if_due(wanted, &name)?;
+    Ok(wanted.data_dir.join(name))
+}
+
+/// Returns when the cluster has committed without this node, with a token if the cluster has its own CA.
+async fn ask_cluster(config: &Config, member: &MemberFile) -> Result<Option<Token>, SetAsideError> {
+    let configured = build::seat(config).others;
+    let addresses: BTreeSet<String> = member.others.iter().cloned().chain(configured).collect();
+    if addresses.is_empty() {
+        return Err(SetAsideError::Alone);
+    }
+    let config = if member.pin.is_some() { config.clone().of_entered() } else { config.clone() };
+    let MemberFile { cluster_id, node_id, epoch, .. } = *member;
+    let local = LocalIdentity { cluster_id: Some(cluster_id), node_id, name: member.name.clone(), epoch };
+    let pool = Pool::new(build::transport(&config, true)?, local, PeerMetrics::default(), &Handle::current());
+    let now_ms = Clock::start().wall().as_millis();
+    let what = format!("node {node_id}: {WHY}");
+    let row = AuditEvent { time_ms: now_ms, event: EVENT, who: &member.name, from: "", what: &what, outcome: "ok" };
+    let leader = commit(&pool, &addresses, row).await?;
+    let Some(pin) = member.pin else { return Ok(None) };
+    let contacts = rejoin::contacts(&leader, addresses.into_iter());
+    let token = token::generate(Purpose::Join { pin }, contacts, &SystemRandom::new())?;
+    let create = rejoin::creation(&token, &member.name, member.stays_learner, now_ms);
+    propose_at(&pool, &leader, &create, RESPONSE_TIMEOUT).await.map_err(|why| SetAsideError::NoToken { why })?;
+    Ok(Some(token))
+}
+
+/// Proposes the row to one member after the other. Returns the address of the leader that has committed it.
+async fn commit(pool: &Pool, addresses: &BTreeSet<String>, row: AuditEvent<'_>) -> Result<String, SetAsideError> {
+    let rows = vec![row];
+    let started = Instant::now();
+    loop {
+        let mut replies = Vec::new();
+        for address in addresses {
+            match propose_at(pool, address, &rows, RESPONSE_TIMEOUT).await {
+                Ok(()) => return Ok(address.clone()),
+                Err(why) => replies.push(format!("{address}: {why}")),
+            }
+        }
+        if started.elapsed() >= LEADER_TIMEOUT {
+            return Err(SetAsideError::NoMajority { replies: replies.join("; ") });
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}

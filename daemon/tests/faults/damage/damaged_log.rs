@@ -1,0 +1,89 @@
+//! A node with a damaged log returns by itself, but only while the others are a majority.
+
+use super::{files, flip_log, put};
+use crate::support::wait::so;
+use crate::support::workload::read_all;
+use crate::support::{Cluster, Node, Options, konsulctl, wait_until};
+use std::fs;
+use std::path::PathBuf;
+
+const MARKER: &[u8] = b"this value will be damaged";
+
+fn segments(node: &Node) -> Vec<PathBuf> {
+    files(&node.data_dir.join("raft/log"), "wal")
+}
+
+/// Puts the marker into the logs of all nodes. A damaged last entry would count as an incomplete write, so another one follows.
+fn mark(cluster: &Cluster) {
+    for key in ["marked", "behind"] {
+        put(&cluster.nodes[0], key, if key == "marked" { MARKER } else { b"" });
+        cluster.assert_digests_equal();
+    }
+}
+
+fn has_moved_its_data(node: &Node) -> bool {
+    let mut names = fs::read_dir(&node.data_dir).unwrap().map(|entry| entry.unwrap().file_name());
+    names.any(|name| name.to_string_lossy().starts_with("damaged-"))
+}
+
+#[test]
+fn a_server_that_joined_with_a_token_returns_after_each_kind_of_damage() {
+    let cluster = konsulctl::entered(Options { nodes: 3, ..Options::default() });
+    mark(&cluster);
+    let cluster_id = uuid::Uuid::parse_str(&cluster.nodes[0].status().unwrap().cluster_id).unwrap();
+    for (node, damage) in cluster.nodes.iter().cycle().zip(["entry", "identity", "empty", "missing"]) {
+        let before = node.status().unwrap().node.id;
+        node.terminate();
+        match damage {
+            "entry" => flip_log(node, MARKER),
+            "identity" => flip_log(node, cluster_id.as_bytes()),
+            "empty" => segments(node).iter().for_each(|segment| fs::write(segment, b"").unwrap()),
+            _ => segments(node).iter().for_each(|segment| fs::remove_file(segment).unwrap()),
+        }
+        node.start();
+        wait_until(&format!("the former id is replaced after the damage {damage:?}"), || {
+            let members = node.status()?.members;
+            so(members.len() == 3 && members.iter().all(|it| it.voter && it.id != before), format!("{members:?}"))
+        });
+        cluster.wait_healthy();
+        assert!(has_moved_its_data(node));
+        assert_eq!(read_all(node, "marked")["marked"], MARKER);
+    }
+    cluster.assert_digests_equal();
+}
+
+fn keeps_its_data(cluster: &Cluster, damaged: usize) {
+    mark(cluster);
+    let damaged = &cluster.nodes[..damaged];
+    for node in damaged {
+        node.terminate();
+        flip_log(node, MARKER);
+    }
+    damaged.iter().for_each(Node::start);
+    for node in damaged {
+        node.wait_log(&["no majority has confirmed that it has the data"]);
+        assert_eq!(node.ended().code(), Some(1));
+        assert!(!has_moved_its_data(node) && !segments(node).is_empty());
+    }
+}
+
+#[test]
+fn two_damaged_servers_of_three_keep_their_data() {
+    keeps_its_data(&konsulctl::entered(Options { nodes: 3, ..Options::default() }), 2);
+}
+
+#[test]
+fn static_peers_that_are_all_damaged_form_no_empty_cluster() {
+    keeps_its_data(&Cluster::start(3), 3);
+}
+
+#[test]
+fn the_advice_for_a_damaged_key_keeps_the_data() {
+    let cluster = konsulctl::entered(Options { nodes: 1, ..Options::default() });
+    let node = &cluster.nodes[0];
+    node.terminate();
+    fs::write(node.data_dir.join("tls/node.key"), b"").unwrap();
+    node.start();
+    assert_eq!(node.ended().code(), Some(1));
+    node.wait_log(&["node.key", "keep the data directory"]);
+}

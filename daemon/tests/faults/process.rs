@@ -1,0 +1,54 @@
+//! Signals and limits of the process.
+
+use crate::support::cluster::Entry;
+use crate::support::{Cluster, Options, konsulctl, wait_until};
+use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
+use std::io::Write as _;
+use std::net::TcpStream;
+
+#[test]
+fn watchers_leave_descriptors_for_the_log() {
+    let cluster = Cluster::with(Options { nodes: 1, http: "connections_per_client_max = 0", ..Options::default() });
+    let node = &cluster.nodes[0];
+    let pid = Pid::from_raw(node.process_id().try_into().unwrap());
+    prlimit(pid, Resource::Nofile, Rlimit { current: Some(256), maximum: Some(256) }).unwrap();
+    let watch = |_| {
+        let mut stream = TcpStream::connect(node.http).unwrap();
+        // The node may have refused the connection already.
+        drop(stream.write_all(b"GET /v1/kv/quiet?index=1&wait=5m HTTP/1.1\r\nHost: localhost\r\n\r\n"));
+        stream
+    };
+    let watchers: Vec<TcpStream> = (0..300).map(watch).collect();
+    // Several new segments, through the admin socket.
+    for _ in 0..30 {
+        konsulctl::done(node, &format!("kv put large {}", "x".repeat(100_000)));
+    }
+    konsulctl::done(node, "cluster snapshot");
+    drop(watchers);
+    wait_until("the node serves again", || node.status());
+    assert!(!node.log_text().contains("Too many open files"));
+}
+
+#[test]
+fn a_node_that_is_about_to_restart_itself_stops_on_sigterm() {
+    let entry = Entry::Own("form = \"init\"".to_owned());
+    let cluster = Cluster::prepare(Options { nodes: 2, entry, ..Options::default() });
+    for node in &cluster.nodes {
+        node.start();
+        node.wait_waiting();
+        konsulctl::form(node);
+    }
+    let node = &cluster.nodes[1];
+    let token = konsulctl::done(&cluster.nodes[0], "cluster generate-token");
+    // The restart waits for this request, whose body never comes.
+    let mut unfinished = TcpStream::connect(node.http).unwrap();
+    unfinished.write_all(b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100000\r\n\r\n").unwrap();
+    let body = serde_json::json!({ "token": token.trim() }).to_string();
+    let reply = node.client().request("POST", "/v1/cluster/join", body.as_bytes()).unwrap();
+    assert!(reply.status < 300, "{reply}");
+    node.wait_log(&["this node restarts to join a cluster"]);
+    kill_process(Pid::from_raw(node.process_id().try_into().unwrap()).unwrap(), Signal::TERM).unwrap();
+    node.wait_log(&["stopping; a second signal"]);
+    drop(unfinished);
+    assert!(node.ended().success());
+}
