@@ -7,7 +7,11 @@ rule_files:
   - /etc/prometheus/rules/konsul.rules.yml
 scrape_configs:
   - job_name: konsul
+    # By default, a node serves only its own host. Switch access control on, and set listen = ["0.0.0.0:8501"] below [https] on each node:
+    # see "TLS for clients" in the manual. /metrics needs no token.
+    scheme: https
+    tls_config:
+      # The output of: sudo konsulctl ca export
+      ca_file: /etc/prometheus/konsul-ca.pem
     static_configs:
-      # Nodes serve /metrics on the addresses of http.listen. The default is 127.0.0.1:8500, for this host only. On each node, add the address
-      # that stands here, as in http.listen = ["127.0.0.1:8500", "10.0.0.1:8500"], after access control is on: konsulctl acl enable.
-      - targets: ["10.0.0.1:8500", "10.0.0.2:8500", "10.0.0.3:8500"]
+      - targets: ["10.0.0.1:8501", "10.0.0.2:8501", "10.0.0.3:8501"]

@@ -547,6 +547,8 @@ impl Answer<'_> {
 
     /// Turns the answer into an error with the server's message.
     pub(crate) async fn into_error(self) -> ClientError {
+        const PERMISSION_REMEDY: &str =
+            "use sudo on a server, or set KONSUL_HTTP_TOKEN to a token with this permission";
         let (call, status) = (self.call.clone(), self.status);
         let moved = self.head.headers.get(header::LOCATION).and_then(|l| l.to_str().ok()).map(str::to_owned);
         let (client, at) = (self.client, self.connection.server);
@@ -567,7 +569,8 @@ impl Answer<'_> {
             Some(_) | None => text,
         };
         let text = match missing {
-            Some(missing) if !text.contains(&missing) => format!("{text}: this needs {missing}"),
+            Some(missing) if !text.contains(&missing) => format!("{text}: this needs {missing}; {PERMISSION_REMEDY}"),
+            Some(_) => format!("{text}; {PERMISSION_REMEDY}"),
             _ if status == StatusCode::FORBIDDEN && text == "ACL not found" => {
                 format!("{text}: the token of KONSUL_HTTP_TOKEN or CONSUL_HTTP_TOKEN is unknown, or it has expired")
             }

@@ -19,7 +19,7 @@ const lockCount = ({ locks }) => `${locks.length >= LOCKS_MAX ? 'at least ' : ''
 
 /** @param {SessionRow} session */
 function lifetime({ ttl, expires_in_ms, checks }) {
-  const left = expires_in_ms ? `, expires in ${duration(expires_in_ms)} unless renewed` : '';
+  const left = expires_in_ms ? `, ends in ${duration(expires_in_ms)} (2×TTL) unless renewed` : '';
   return `${ttl ? `TTL ${ttl}${left}` : 'No TTL'}. ${checks.length ? `Checks: ${checks.join(', ')}` : 'No check'}.`;
 }
 

@@ -20,9 +20,12 @@ Group:          Applications/Databases
 Packager:       %{konsul_maintainer}
 Vendor:         Konsul
 Requires:       systemd >= 252
+Requires:       /usr/bin/kill
 # For the first script. The package is shadow-utils on Fedora and RHEL, and shadow on openSUSE.
 Requires(pre):  /usr/sbin/useradd
 Recommends:     age
+Recommends:     ca-certificates
+Recommends:     dbus
 
 %description
 Konsul stores configuration, finds services and holds locks, for operators of

@@ -9,7 +9,7 @@
 # Prints the address of host N.
 address() { echo "10.77.0.$1"; }
 
-# The packages of a host before Konsul is installed.
+# The packages of a host before Konsul is installed. A file of tests that sets others also names them, in ROOT_VARIANT.
 ROOT_PACKAGES=systemd,systemd-sysv,systemd-resolved,dbus,libnss-systemd,iproute2,procps,ca-certificates,rpm,sudo,needrestart,openssh-server,age,chrony,python3-apt
 
 # debian SUITE DIRECTORY: creates a Debian root file system.
@@ -26,7 +26,7 @@ debian() (
 
 # Prints the path of a Debian root file system of suite $1. It is created once in target/, and again if the list of packages has changed.
 root_of() {
-  local dir=$REPO/target/hosts/$1 lock
+  local dir=$REPO/target/hosts/$1${ROOT_VARIANT:+-$ROOT_VARIANT} lock
   # Two steps may need it at the same time. The lock ends with the subshell of the caller.
   mkdir -p "$REPO/target/hosts" && exec {lock}>"$dir.lock" && flock "$lock" || return
   if [[ $(cat "$dir/.made" 2>/dev/null) != "$ROOT_PACKAGES" ]]; then

@@ -123,6 +123,11 @@ new_package() {
 
 has_refusals() { on 1 konsulctl acl refusals | grep --quiet 'key:write app/'; }
 
+# Repeats the last two blocks, because an agent may report a refusal after the list was cleared.
+is_list_empty_after_clearing() {
+  typed_again $((BLOCK - 1)) 1 --watch && typed_again "$BLOCK" 1 refusals && grep "nothing was refused" "$TYPED"
+}
+
 # Returns whether the bucket has this key. With a node, the command would also read the log of that node.
 has_archived() {
   on 1 konsulctl --server unix:///absent snapshot get s3://backups/konsul "$1" --at "10s ago" --identity /home/alice/konsul-backup.key
@@ -138,6 +143,9 @@ has_archived() {
   grep --line-regexp '[0-9a-f-]\{36\}' "$TYPED" >"$HOSTS_DIR/token"
   mv "$HOSTS_DIR/token" "$HOSTS_DIR/application.token"
   application_is_whole 1
+  typed 1 "acl enable --watch"
+  typed 1 "acl refusals"
+  wait_until "nothing is refused" 30 is_list_empty_after_clearing
   typed 1 "acl enable"
   enforce=$BLOCK
   typed 6 age-keygen

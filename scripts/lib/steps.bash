@@ -217,6 +217,6 @@ on_hosts() {
   fi
   bats --timing "$@"
 }
-step_hosts() { on_hosts packaging/tests/{hosts,packages,agents,beside,ansible,image}.bats; }
+step_hosts() { on_hosts packaging/tests/{hosts,packages,minimal,agents,beside,ansible,image}.bats; }
 step_typed() { on_hosts packaging/tests/runbooks.bats; }
 step_migrate() { on_hosts packaging/tests/migrate.bats; }

@@ -4,10 +4,18 @@ use super::membership::CHANGE;
 use crate::{
     client::ApiRequest,
     context::Context,
-    exit::Exit,
+    exit::{Exit, Stopped},
     output::{self, Word, yes_no},
 };
 use konsul_api::ca::{CaAuthority, CaRotation, CaStatus};
+use konsul_api::join_token::{JoinTokenInfo, JoinTokenRevoked};
+use konsul_api::number::to_u64;
+use serde::Serialize;
+use std::time::{Duration, Instant};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// A rotation takes seconds if all members run.
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// `konsulctl ca …`.
 #[derive(Debug, clap::Subcommand)]
@@ -23,22 +31,88 @@ pub(crate) enum Ca {
     Export,
     /// Start to replace the CA; this is complete when every member uses a certificate from the new one
     #[command(
-        after_help = "Both CAs are trusted until then. Do it after a server was stolen, and some years before the \
-    CA expires.\n\nExamples:\n  konsulctl ca rotate\n  konsulctl ca status"
+        after_help = "Both CAs are trusted until then. Do it some years before the CA expires, and with --compromised \
+    after a server was stolen; runbooks/stolen-host.md has the other steps.\n\nExamples:\n  konsulctl ca rotate\n  \
+    konsulctl ca status\n  sudo konsulctl ca rotate --compromised"
     )]
-    Rotate,
+    Rotate {
+        /// Also revoke all join tokens, and wait until the old CA is no longer trusted
+        #[arg(long)]
+        compromised: bool,
+    },
 }
 
 pub(crate) async fn run(ca: &Ca, context: &Context) -> anyhow::Result<Exit> {
     match ca {
         Ca::Status => context.show(&ApiRequest::get("/v1/cluster/ca"), in_words).await,
         Ca::Export => export(context).await,
-        Ca::Rotate => {
+        Ca::Rotate { compromised: true } => replace_compromised(context).await,
+        Ca::Rotate { compromised: false } => {
             let begun = |begun: &CaRotation| {
                 format!("the replacement by CA {} has started; see `konsulctl ca status`", begun.number)
             };
             context.show(&ApiRequest::post("/v1/cluster/ca/rotate").patient(CHANGE), begun).await
         }
+    }
+}
+
+/// The result of `rotate --compromised`.
+#[derive(Serialize)]
+struct Replaced {
+    number: u64,
+    revoked_join_tokens: Vec<String>,
+}
+
+/// Invalidates everything with which a stolen server could join. It can be repeated after an interruption.
+async fn replace_compromised(context: &Context) -> anyhow::Result<Exit> {
+    // A host that joined during the rotation would receive the new sealing key.
+    let mut revoked_join_tokens = revoke_join_tokens(context).await?;
+    // The stolen server may have the keys of a rotation that is under way.
+    let before = settled_authority(0, context).await?;
+    let begun: CaRotation = context.client.json(&ApiRequest::post("/v1/cluster/ca/rotate").patient(CHANGE)).await?;
+    let after = settled_authority(begun.number, context).await?;
+    revoked_join_tokens.extend(revoke_join_tokens(context).await?);
+    if after.sealing_key == before.sealing_key {
+        let text = "the stolen sealing key also decrypts the new CA; add a new key to the file of \
+                    cluster.sealing_key_file on every server, restart them, and repeat this command";
+        return Err(Stopped::because(Exit::Partial, text));
+    }
+    let count = output::counted(to_u64(revoked_join_tokens.len()), "join token");
+    let text = || format!("Revoked {count}. Only CA {} is trusted now.", after.number);
+    context.output.result(&Replaced { number: after.number, revoked_join_tokens }, text)?;
+    context.output.note("Access tokens and signing keys are still valid; runbooks/stolen-host.md has the next steps.");
+    Ok(Exit::Done)
+}
+
+/// Returns the ids of the tokens that it has revoked. A used-up token is among them, because it still admits the key that has used it.
+async fn revoke_join_tokens(context: &Context) -> anyhow::Result<Vec<String>> {
+    let tokens: Vec<JoinTokenInfo> = context.client.get("/v1/cluster/join-token").await?;
+    let mut ids = Vec::new();
+    for token in tokens.iter().filter(|token| token.revoked_at.is_none()) {
+        let request = ApiRequest::delete(format!("/v1/cluster/join-token/{}", token.id));
+        ids.push(context.client.json::<JoinTokenRevoked>(&request).await?.id);
+    }
+    Ok(ids)
+}
+
+/// Waits until the cluster trusts only one CA, which has at least this number.
+async fn settled_authority(number_min: u64, context: &Context) -> anyhow::Result<CaAuthority> {
+    let _busy = context.output.busy("waiting until all servers use the new CA".to_owned());
+    let end = Instant::now() + ROTATION_TIMEOUT;
+    loop {
+        let status: CaStatus = context.client.get("/v1/cluster/ca").await?;
+        if let [only] = status.authorities.as_slice()
+            && only.number >= number_min
+        {
+            return Ok(only.clone());
+        }
+        if Instant::now() >= end {
+            let why = progress(&status).unwrap_or_else(|| "The replacement was cancelled.".to_owned());
+            let text =
+                format!("the old CA is still trusted; start or remove silent servers, and repeat this command\n{why}");
+            return Err(Stopped::because(Exit::Partial, text));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -20,6 +20,8 @@ pub const SHORTENED: &str = "X-Consul-Results-Filtered-By-ACLs";
 pub const FORGOTTEN: &str = "X-Konsul-Forgotten";
 /// The names of the servers whose refusals a list lacks; empty if all answered. Absent up to version 0.3, where a server lists only its own.
 pub const UNREACHED: &str = "X-Konsul-Unreached";
+/// The time since which all servers that answered have recorded refusals. Absent if one of them has a version up to 0.4.
+pub const RECORDED_SINCE: &str = "X-Konsul-Recorded-Since";
 /// The right that a client lacks, on 403.
 pub const MISSING: &str = "X-Konsul-Missing";
 /// Marks a change of services and checks that waits on its host until a server answers.

@@ -9,7 +9,8 @@
 //! The pin is the SHA-256 of the public key (SPKI) of the cluster's authority, so that a joining node can identify the cluster
 //! before it trusts it. A bootstrap token has no pin, because the cluster does not exist yet. The checksum covers the text before
 //! it; operators can add and remove contact points by hand. A token for agents has a name of its own, so that a host knows before it
-//! connects that it will not be a member.
+//! connects that it will not be a member. A zero before the number of nodes marks a token whose cluster only the administrators of its hosts
+//! may administer. Versions up to 0.4 create no such tokens, but accept them.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -72,6 +73,7 @@ pub struct Token {
     purpose: Purpose,
     secret: Secret,
     contacts: Vec<String>,
+    is_hosts_only: bool,
 }
 
 /// The reason why a text is not a token. The messages never repeat the text, because it may contain a secret.
@@ -132,7 +134,8 @@ impl Token {
         let (id, secret) = random.split_at(ID_BYTES);
         let id = base32(id).as_bytes().try_into().expect("five bytes are eight characters");
         let secret = Secret(secret.try_into().expect("split there"));
-        Token { id: TokenId(id), purpose, secret, contacts }
+        let is_hosts_only = matches!(purpose, Purpose::Bootstrap { .. });
+        Token { id: TokenId(id), purpose, secret, contacts, is_hosts_only }
     }
 
     /// Parses the output of [`Token::render`]. White space around it and the byte order mark of a file are ignored.
@@ -160,16 +163,18 @@ impl Token {
             AGENT => (Purpose::Agent { pin: parse_pin(third)? }, second),
             _bootstrap => (Purpose::Bootstrap { nodes: parse_nodes(second)? }, third),
         };
-        Ok(Token { id, purpose, secret: parse_secret(secret)?, contacts })
+        let is_hosts_only = *kind == BOOTSTRAP && second.starts_with('0');
+        Ok(Token { id, purpose, secret: parse_secret(secret)?, contacts, is_hosts_only })
     }
 
     /// Returns the text that users copy. It contains the secret: print it only for the client that requested the token.
     pub fn render(&self) -> String {
         let secret = base32(&self.secret.0);
+        let mark = if self.is_hosts_only { "0" } else { "" };
         let covered = match self.purpose {
             Purpose::Join { pin } => format!("{JOIN}.{}.{secret}.{}", self.id, URL_SAFE_NO_PAD.encode(pin)),
             Purpose::Agent { pin } => format!("{AGENT}.{}.{secret}.{}", self.id, URL_SAFE_NO_PAD.encode(pin)),
-            Purpose::Bootstrap { nodes } => format!("{BOOTSTRAP}.{}.{nodes}.{secret}", self.id),
+            Purpose::Bootstrap { nodes } => format!("{BOOTSTRAP}.{}.{mark}{nodes}.{secret}", self.id),
         };
         let at = if self.contacts.is_empty() { String::new() } else { format!("@{}", self.contacts.join(",")) };
         format!("{covered}.{}{at}", checksum_of(&covered))
@@ -183,6 +188,11 @@ impl Token {
     /// Returns the purpose of the token.
     pub fn purpose(&self) -> Purpose {
         self.purpose
+    }
+
+    /// Returns whether a cluster that forms with this token restricts its administration to the administrators of its hosts.
+    pub fn is_hosts_only(&self) -> bool {
+        self.is_hosts_only
     }
 
     /// Returns the addresses of the cluster's nodes that the token contains, as `host:port`.
@@ -303,6 +313,7 @@ mod tests {
             purpose: Purpose::Join { pin: PIN },
             secret: Secret(*b"0123456789abcdefghij"),
             contacts: vec!["10.0.0.1:8300".to_owned(), "[::1]:8300".to_owned(), "n3.example.net:8300".to_owned()],
+            is_hosts_only: false,
         }
     }
 

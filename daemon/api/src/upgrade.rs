@@ -32,6 +32,9 @@ pub struct UpgradeMember {
     pub oldest: Option<u32>,
     /// The newest cluster version that it supports.
     pub newest: Option<u32>,
+    /// The least difference between its clock and that of the answering node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clock_skew_ms: Option<u64>,
     /// The reason why the versions of the member are unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,

@@ -74,10 +74,12 @@ struct Known {
 impl Access {
     /// Creates the access control for clients of this datacenter.
     pub fn new(datacenter: &str, clock: Clock) -> Access {
+        let refusals = Refusals::default();
+        refusals.clear(clock.wall().as_millis());
         Access(Arc::new(Shared {
             datacenter: datacenter.to_owned(),
             clock,
-            refusals: Refusals::default(),
+            refusals,
             issuers: Issuers::new(clock),
             is_watched: AtomicBool::new(false),
             known: Mutex::default(),

@@ -102,6 +102,7 @@ pub struct Refusals {
 struct Table {
     noted: HashMap<Refusal, Noted>,
     forgotten: u64,
+    since_ms: Option<u64>,
 }
 
 impl Table {
@@ -194,9 +195,14 @@ impl Refusals {
         self.table().forgotten
     }
 
-    /// Deletes all recorded refusals.
-    pub fn clear(&self) {
-        *self.table() = Table::default();
+    /// Returns the time at which the list was last cleared.
+    pub fn since_ms(&self) -> Option<u64> {
+        self.table().since_ms
+    }
+
+    /// Deletes all recorded refusals, which begins a new period.
+    pub fn clear(&self, now_ms: u64) {
+        *self.table() = Table { since_ms: Some(now_ms), ..Table::default() };
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
@@ -239,7 +245,7 @@ mod tests {
         assert!(all.iter().all(|(found, _, _)| *found != refusal("0")));
         assert_eq!(refusals.forgotten(), 1);
         assert_eq!(all.last(), Some(&(refusal("7"), 2, 5_000)));
-        refusals.clear();
+        refusals.clear(6_000);
         assert!(refusals.all().is_empty());
     }
 

@@ -109,7 +109,9 @@ const BOOTSTRAP: Duration = Duration::from_secs(24 * 3600);
 pub async fn register(consensus: &Consensus, token: &Token, now_ms: u64) -> Result<(), ProposeError> {
     let Purpose::Bootstrap { nodes } = token.purpose() else { return Ok(()) };
     let known = consensus.state().view().and_then(|view| Ok(view.join_token(&token.id().bytes())?.is_some()));
-    if known.unwrap_or(false) || nodes < 2 {
+    // This runs at each start, also after the cluster has deleted the expired token.
+    let is_complete = usize::try_from(nodes).is_ok_and(|nodes| consensus.status().members.len() >= nodes);
+    if known.unwrap_or(false) || nodes < 2 || is_complete {
         return Ok(());
     }
     let life_ms = millis(BOOTSTRAP);

@@ -6,6 +6,7 @@ pub mod attempts;
 pub mod audit;
 mod bootstrap;
 pub mod ca;
+pub mod clock_skew;
 pub mod cluster_host;
 pub mod datacenter;
 pub mod discovery;

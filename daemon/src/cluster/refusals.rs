@@ -22,6 +22,9 @@ pub struct Recorded {
     pub refusals: Vec<Refusal>,
     /// The number of refusals that were dropped for lack of space.
     pub forgotten: u64,
+    /// The beginning of the period that the list covers. Versions up to 0.4 do not report it.
+    #[serde(default)]
+    pub since_ms: Option<u64>,
 }
 
 /// The refusals of a cluster.
@@ -76,6 +79,7 @@ async fn ask_others(consensus: &Consensus, request: &[u8]) -> Vec<(String, Optio
 /// Joins lists. The same refusal by several members appears once.
 fn merged(lists: Vec<Recorded>) -> Recorded {
     let forgotten = lists.iter().map(|list| list.forgotten).sum();
+    let since_ms = lists.iter().try_fold(0, |latest, list| Some(list.since_ms?.max(latest)));
     let mut joined: BTreeMap<[String; 3], Refusal> = BTreeMap::new();
     for refusal in lists.into_iter().flat_map(|list| list.refusals) {
         let key = [&refusal.accessor, &refusal.from, &refusal.missing].map(String::clone);
@@ -87,5 +91,5 @@ fn merged(lists: Vec<Recorded>) -> Recorded {
     }
     let mut refusals: Vec<Refusal> = joined.into_values().collect();
     refusals.sort_by(|a, b| a.last.cmp(&b.last));
-    Recorded { refusals, forgotten }
+    Recorded { refusals, forgotten, since_ms }
 }

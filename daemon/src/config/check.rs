@@ -27,9 +27,17 @@ pub(super) fn files(config: &Config) -> Result<Vec<Problem>, Vec<Problem>> {
             Some(error) => mistakes.push(Problem::in_section(section, chain(&error))),
         }
     }
-    if let Err(error) = config.http.default_token() {
-        let list = if error.source.kind() == ErrorKind::PermissionDenied { &mut warnings } else { &mut mistakes };
-        list.push(Problem::in_section("http", chain(&error)));
+    match config.http.default_token() {
+        Ok(Some(token)) if token.as_bytes().iter().any(|byte| b"\"' ".contains(byte)) => {
+            let text =
+                "the file of http.default_token_file contains quotes or spaces, which count as part of the token";
+            warnings.push(Problem::in_section("http", text.to_owned()));
+        }
+        Ok(_) => {}
+        Err(error) => {
+            let list = if error.source.kind() == ErrorKind::PermissionDenied { &mut warnings } else { &mut mistakes };
+            list.push(Problem::in_section("http", chain(&error)));
+        }
     }
     if mistakes.is_empty() { Ok(warnings) } else { Err(mistakes) }
 }

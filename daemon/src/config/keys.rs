@@ -325,9 +325,9 @@ keys! {
         &["Time for requests in flight to finish when the node stops."]),
     HTTP_STRICT_PATHS: bool = key("http.strict_paths", Kind::Flag, "true",
         &["Refuse paths with characters that cannot be printed, as Consul does. With `?literal` every key can be named."]),
-    HTTP_DEFAULT_TOKEN_FILE: Option<PathBuf> = key("http.default_token_file", Kind::Path, "\"/etc/konsul/default.token\"",
+    HTTP_DEFAULT_TOKEN_FILE: Option<PathBuf> = live(key("http.default_token_file", Kind::Path, "\"/etc/konsul/default.token\"",
         &["File with the token for requests to this host that have none, as Consul's acl.tokens.default. Every client that",
-          "reaches the host gets its permissions. DNS does not use it. Default: such requests have the anonymous token."]),
+          "reaches the host gets its permissions. DNS does not use it. Default: such requests have the anonymous token."])),
     HTTP_UI: bool = key("http.ui", Kind::Flag, "true",
         &["Serve the web page at /ui/. It needs no token, and shows and changes what the visitor's token allows."]),
 

@@ -64,7 +64,7 @@ impl Loaded {
         for key in self.settings.differing(&layers.settings) {
             // Adding or removing the certificate files changes how the node connects to others, which needs a restart.
             let there = self.settings.value(key).is_some() && layers.settings.value(key).is_some();
-            if key.live && there {
+            if key.live && (there || !key.path.starts_with("tls.")) {
                 changed.push(key.path);
             } else {
                 pending.push(key.path);
@@ -128,6 +128,15 @@ mod tests {
         let error = small.with(read(text).1).unwrap_err().to_string();
         assert!(error.contains("`http.value_bytes_max` is 64MiB"), "{error}");
         assert!(error.contains("as long as raft.inflight_bytes_max does not change, until a restart"), "{error}");
+    }
+
+    #[test]
+    fn optional_keys_are_set_and_removed_without_a_restart() {
+        let text = "[http]\nbuffer_bytes_max = \"256MiB\"\ndefault_token_file = \"/t\"\n";
+        for (before, after) in [("", text), (text, "")] {
+            let again = load(before).with(read(after).1).unwrap();
+            assert_eq!(again.changed, ["http.buffer_bytes_max", "http.default_token_file"]);
+        }
     }
 
     #[test]

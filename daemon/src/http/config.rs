@@ -17,6 +17,7 @@ use crate::raft::{Consensus, Consistency};
 use crate::text_file;
 use crate::tls::ClientTlsConfig;
 use crate::upstream::Upstream;
+use arc_swap::ArcSwapOption;
 use hyper::header::HeaderValue;
 use std::io;
 use std::net::SocketAddr;
@@ -124,8 +125,8 @@ pub struct Host {
     pub datacenter: Datacenter,
     /// The settings that can change while the node runs.
     pub limits: LiveLimits,
-    /// The token for requests that have none.
-    pub default_token: Option<HeaderValue>,
+    /// The token for requests that have none. A reload replaces it.
+    pub default_token: Arc<ArcSwapOption<HeaderValue>>,
     /// The name of this node.
     pub node_name: String,
     /// The domain of the names of services; `None`: this node answers no DNS queries.

@@ -63,7 +63,8 @@ pub(crate) fn with_default_token(
     query: &QueryString<'_>,
     headers: &HeaderMap,
 ) -> Option<Box<HeaderMap>> {
-    let token = host.default_token.as_ref()?;
+    let token = host.default_token.load();
+    let token = token.as_deref()?;
     if matches!(client, Client::Local(_) | Client::Agent(_)) || sent_token(query, headers).is_some() {
         return None;
     }
@@ -212,7 +213,7 @@ impl Context {
         if request.client.agent().is_none() {
             return only_for_administrators(&self.host, what, or);
         }
-        let how = format!("run it on a server, for example {}", self.host.node_name);
+        let how = format!("run it on a server, for example {}, with sudo", self.host.node_name);
         ApiError::forbidden(format!("Permission denied: only administrators of a server may {what}; {how}{or}"))
     }
 

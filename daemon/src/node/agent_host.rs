@@ -169,8 +169,9 @@ impl Joined {
         let (tasks, stop, stop_http) = (TaskTracker::new(), CancellationToken::new(), CancellationToken::new());
         supervise::feel_runtimes(&tasks, http_runtime, &metrics.supervision, supervise::AGENT_NAP, &stop);
         let limits = LiveLimits::new(config.http.limits.clone());
+        let host = build::host(&config, &limits, &metrics, clock, ports.list)?;
         let reloads = metrics.supervision.reload.clone();
-        let reloader = Reloader::new(loaded, limits.clone(), None, reloads, supervisor.clone());
+        let reloader = Reloader::new(loaded, &host, None, reloads, supervisor.clone());
         let reload = reloader.handle(&hangups);
         tasks.spawn(reloader.run(hangups, stop.clone()));
         let tls = AgentTls::new(&identity.key_pem, &identity.name).map_err(TransportError::from)?;
@@ -180,7 +181,6 @@ impl Joined {
         let (agent, checks) = build::agent(&config, catalog.clone(), &metrics, &reload);
         let [https, issuers] = [ports.https, ports.issuers].map(|port| with_certificate(&config, port));
         let tls = tls_ports(&config, None, https, issuers, &tasks, &stop)?;
-        let host = build::host(&config, &limits, &metrics, clock, ports.list)?;
         let datacenter = host.datacenter.clone();
         let (pending, leaves) = (PendingChanges::load(&config.storage.data_dir), Arc::<AtomicBool>::default());
         let (lobby, requests) = entry_requests::lobby();

@@ -52,8 +52,10 @@ pub(super) async fn founded(
     }
     while !stop.is_cancelled() {
         match authority.stored() {
-            Ok(Some(_)) => break,
-            Ok(None) => {}
+            // A stolen host has the token, and the cluster forgets its revocation when it expires.
+            Ok(Some(stored)) if stored.record.active().number > 1 => return,
+            Ok(Some(_)) if !consensus.status().members.is_empty() => break,
+            Ok(_) => {}
             Err(error) => tracing::warn!(%error, "cannot read the cluster's CA"),
         }
         stop.run_until_cancelled(tokio::time::sleep(LOOK)).await;

@@ -175,7 +175,7 @@ pub(super) fn host(
     listening: Vec<Listening>,
 ) -> Result<Host, DefaultTokenError> {
     Ok(Host {
-        default_token: config.http.default_token()?,
+        default_token: Arc::new(config.http.default_token()?.map(Arc::new).into()),
         metrics: metrics.clone(),
         config: config.http.clone(),
         datacenter: Datacenter::new(config.cluster.datacenter.clone(), config.http.datacenter.clone()),

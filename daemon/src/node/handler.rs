@@ -1,6 +1,8 @@
 //! Handles requests of peers. Once the node is a member, it passes them to consensus.
 
 use crate::acl::Refusals;
+use crate::clock::Clock;
+use crate::cluster::clock_skew;
 use crate::cluster::datacenter;
 use crate::cluster::enrol::{Enroller, answer_as_newcomer};
 use crate::cluster::identity::Authority;
@@ -31,6 +33,7 @@ pub(super) struct Services {
     pub(super) issuer: Issuer,
     pub(super) agents: AgentLiveness,
     pub(super) refusals: Refusals,
+    pub(super) clock: Clock,
     pub(super) datacenter: String,
 }
 
@@ -40,9 +43,11 @@ impl MemberService for Services {
             Some(&MARK) => self.issuer.answer(from, request).await,
             Some(&liveness::MARK) => self.agents.answer(&request),
             Some(&datacenter::MARK) => datacenter::answer(&self.datacenter),
+            Some(&clock_skew::MARK) => clock_skew::answer(self.clock),
             Some(&refusals::MARK) => {
-                let own = Recorded { refusals: self.refusals.listed(), forgotten: self.refusals.forgotten() };
-                refusals::answer(&request, &own, || self.refusals.clear())
+                let own = &self.refusals;
+                let own = Recorded { refusals: own.listed(), forgotten: own.forgotten(), since_ms: own.since_ms() };
+                refusals::answer(&request, &own, || self.refusals.clear(self.clock.wall().as_millis()))
             }
             Some(_) | None => match &self.authority {
                 Some(authority) => authority.answer(from, request).await,

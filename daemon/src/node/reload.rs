@@ -7,7 +7,7 @@
 use crate::checks::HostChecks;
 use crate::cluster::identity::CertificateFiles;
 use crate::config::{Again, ConfigError, Loaded};
-use crate::http::LiveLimits;
+use crate::http::{DefaultTokenError, Host};
 use crate::metrics::{ReloadMetrics, ReloadedPart};
 use crate::shutdown::{Hangups, ReloadRequests};
 use crate::systemd::Supervisor;
@@ -34,6 +34,8 @@ pub(super) enum ReloadError {
     Config(#[source] ConfigError),
     #[error("the certificate files cannot be used")]
     Certificates(#[source] TlsError),
+    #[error(transparent)]
+    DefaultToken(DefaultTokenError),
     #[error("the log")]
     Log(#[source] FilterError),
 }
@@ -58,7 +60,7 @@ impl ReloadHandle {
 /// Reloads the configuration, and holds the parts that a reload changes.
 pub(super) struct Reloader {
     loaded: Loaded,
-    limits: LiveLimits,
+    host: Host,
     /// The certificate files, if the operator provides certificates.
     brought: Option<CertificateFiles>,
     metrics: ReloadMetrics,
@@ -70,12 +72,12 @@ pub(super) struct Reloader {
 impl Reloader {
     pub(super) fn new(
         loaded: Loaded,
-        limits: LiveLimits,
+        host: &Host,
         brought: Option<CertificateFiles>,
         metrics: ReloadMetrics,
         supervisor: Supervisor,
     ) -> Reloader {
-        Reloader { loaded, limits, brought, metrics, supervisor, agent: Arc::default() }
+        Reloader { loaded, host: host.clone(), brought, metrics, supervisor, agent: Arc::default() }
     }
 
     /// Returns a handle for the agent, which is created later.
@@ -114,10 +116,12 @@ impl Reloader {
         let files = self.brought.as_ref().zip(config.tls.files.as_ref());
         let fresh = files.map(|(brought, files)| Ok((brought, brought.read(files)?))).transpose();
         let fresh = fresh.map_err(ReloadError::Certificates)?;
+        let default_token = config.http.default_token().map_err(ReloadError::DefaultToken)?;
         // Everything has been read and is valid. The log filter comes first, because it is the only step that can fail.
         telemetry::filter(&config.log.filter).map_err(ReloadError::Log)?;
         let certificates = fresh.is_some_and(|(brought, (fresh, read))| brought.take(fresh, read));
-        self.limits.set(config.http.limits.clone());
+        self.host.default_token.store(default_token.map(Arc::new));
+        self.host.limits.set(config.http.limits.clone());
         self.loaded = loaded;
         Ok(Reloaded { changed, pending, certificates })
     }

@@ -26,7 +26,7 @@ use crate::cluster::local;
 use crate::cluster::token::Token;
 use crate::config::Config;
 use crate::dns::{self, AgentDns};
-use crate::http::{self, Cluster, Joined, Listeners, LiveLimits, WaitingNode};
+use crate::http::{self, Cluster, Host, Joined, Listeners, LiveLimits, WaitingNode};
 use crate::issuer::Issuer;
 use crate::metrics::Metrics;
 use crate::peer::{self, Limits, Pool, Transport};
@@ -63,7 +63,7 @@ struct Open {
     lobby: EntryHandle,
     wishes: EntryRequests,
     peer_port: PeerPort,
-    limits: LiveLimits,
+    host: Host,
     http: HttpServer,
     /// Reports to the HTTP server that the node is a member.
     begin: oneshot::Sender<Joined>,
@@ -114,7 +114,7 @@ impl Node {
             &work.stop,
         );
         self.sight.lobby(&open.lobby);
-        let files = self.follow_files(&open.limits, hangups, &work);
+        let files = self.follow_files(&open.host, hangups, &work);
         let identified = self.identify(&mut open, stop).await;
         if let Err(NodeError::JoinedAsAgent | NodeError::JoinedDatacenter { .. }) = &identified {
             // The client that requested it receives its answer before this process ends.
@@ -152,7 +152,7 @@ impl Node {
         let was_member = self.storage.identity.is_some();
         let host = build::host(&self.config, &limits, &self.metrics, self.clock, ports.list)?;
         let hold = was_member.then_some(self.config.raft.hold);
-        let waiting = WaitingNode { host, lobby: lobby.clone(), hold };
+        let waiting = WaitingNode { host: host.clone(), lobby: lobby.clone(), hold };
         let own = self.transport.tls();
         let tls = tls_ports(&self.config, own, ports.https, ports.issuers, &work.tasks, &work.stop)?;
         let listeners = Listeners { tls, agents: Some(from_agents), ..ports.http };
@@ -169,7 +169,7 @@ impl Node {
         let answering = dns::start(parts, state, work.stop.clone());
         work.tasks.spawn(answering.map_err(|source| NodeError::Dns { source })?);
         let (http, dns, own_admin) = (HttpServer { task, stop }, Some(dns), ports.own_admin);
-        Ok(Open { access, pool, handler, token, lobby, wishes, peer_port, limits, http, begin, dns, own_admin })
+        Ok(Open { access, pool, handler, token, lobby, wishes, peer_port, host, http, begin, dns, own_admin })
     }
 
     /// Serves the port for other nodes. A cluster of one keeps it closed, with the means to open it for the first other node.
@@ -203,13 +203,13 @@ impl Node {
         })
     }
 
-    fn follow_files(&self, limits: &LiveLimits, hangups: Hangups, work: &Work) -> Files {
+    fn follow_files(&self, host: &Host, hangups: Hangups, work: &Work) -> Files {
         let brought = self.transport.tls().and_then(|tls| CertificateFiles::of(tls, &self.metrics));
         if let Some(brought) = &brought {
             work.tasks.spawn(brought.clone().run(work.stop.clone()));
         }
         let (loaded, counted) = (self.loaded.clone(), self.metrics.supervision.reload.clone());
-        let reloader = Reloader::new(loaded, limits.clone(), brought.clone(), counted, self.supervisor.clone());
+        let reloader = Reloader::new(loaded, host, brought.clone(), counted, self.supervisor.clone());
         let reload = reloader.handle(&hangups);
         work.tasks.spawn(reloader.run(hangups, work.stop.clone()));
         Files { brought, reload }
@@ -276,7 +276,7 @@ impl Node {
         let audit = Audit::new(clock, metrics.cluster.clone());
         if form {
             let by = open.lobby.requester();
-            keep_to_hosts(&consensus, by.as_ref()).await;
+            keep_to_hosts(&consensus, open.is_hosts_only(by.as_ref())).await;
             audit.formed(consensus.identity().cluster_id, by);
         }
         let authority = authority::of(&config, &transport, &consensus, clock)?;
@@ -286,12 +286,22 @@ impl Node {
     }
 }
 
-/// Restricts the administration of a cluster that an operator has formed to its hosts, until access control is enabled. This is
-/// skipped if the node has no admin socket, because the cluster could not be administered then.
-async fn keep_to_hosts(consensus: &Consensus, by: Option<&Requester>) {
-    if by.is_some_and(|by| by.has_admin_socket)
-        && let Err(error) = consensus.propose(&AclWrite::HostsOnly(true)).await
-    {
+impl Open {
+    /// Returns whether the cluster that this node forms is administered only on its hosts. That needs an admin socket. `by`: the client that
+    /// has requested the cluster.
+    fn is_hosts_only(&self, by: Option<&Requester>) -> bool {
+        match by {
+            Some(by) => by.has_admin_socket,
+            None => {
+                self.token.as_deref().is_some_and(Token::is_hosts_only) && self.host.admin_sockets().next().is_some()
+            }
+        }
+    }
+}
+
+/// Restricts the administration of a new cluster to its hosts, until access control is enabled.
+async fn keep_to_hosts(consensus: &Consensus, is_hosts_only: bool) {
+    if is_hosts_only && let Err(error) = consensus.propose(&AclWrite::HostsOnly(true)).await {
         let error = telemetry::chain(&error);
         tracing::error!(error, "every client may administer this cluster; run `konsulctl acl administration hosts`");
     }
@@ -326,6 +336,7 @@ impl Member {
             issuer: issuer.clone(),
             agents: liveness.clone(),
             refusals: open.access.refusals().clone(),
+            clock: *clock,
             datacenter: config.http.datacenter.clone(),
         };
         open.handler.admit_others(services, Enroller::new(parts));

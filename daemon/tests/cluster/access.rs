@@ -53,6 +53,7 @@ fn operators_go_from_open_to_guarded_with_three_commands() {
     assert_eq!(with(&root, "acl enable", "").0, 0);
     let (code, _, why) = with("", "kv get app/color", "");
     assert!(code == 1 && why.contains("Permission denied: this needs key:read app/color"), "{why}");
+    assert!(why.contains("use sudo on a server, or set KONSUL_HTTP_TOKEN"), "{why}");
     assert_eq!(with(&token, "kv get app/color", "").1, "blue");
     assert_eq!(with(&token, "acl can key:read app/color", ""), (0, "yes".to_owned(), String::new()));
     assert_eq!(with(&token, "acl can key:write app/color", "").0, 1);
@@ -106,4 +107,19 @@ fn the_default_token_of_a_host_applies_only_to_its_own_clients_without_a_token()
     assert_eq!([statuses("anonymous"), statuses("unknown")], [[403; 2]; 2]);
     // No token replaces the admin socket.
     assert_eq!([server, agent].map(|host| ask(host, &root, "GET /v1/internal/migration/state", "").status), [403; 2]);
+    // A reload applies a changed file, and the doctor judges the token that is in use.
+    for (content, status, verdict) in [(format!("{root:?}"), 403, "problem"), (root.clone(), 200, "ok")] {
+        std::fs::write(&file, content).unwrap();
+        for host in [server, agent] {
+            assert_eq!(ask(host, &root, "PUT /v1/agent/reload", "").status, 200);
+            let config = cluster.dir.join(format!("{}.toml", host.name));
+            let output = konsulctl::run(host, &format!("doctor --json --config {}", config.display()));
+            let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+            let mut findings = report["findings"].as_array().unwrap().iter();
+            assert!(findings.any(|found| found["check"] == "default token" && found["verdict"] == verdict), "{report}");
+            let for_root = report["findings"].as_array().unwrap().iter().find(|found| found["check"] == "rights");
+            assert!(for_root.is_none_or(|found| !found.to_string().contains("failures")), "{report}");
+        }
+        assert_eq!(statuses(""), [status; 2]);
+    }
 }

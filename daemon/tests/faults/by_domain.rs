@@ -56,6 +56,38 @@ fn a_node_that_others_know_by_name_forms_too() {
     assert_eq!(status.members[0].rpc, "localhost:8300");
 }
 
+/// Starts a node that forms a cluster with this token.
+fn formed_with(token: &str) -> Cluster {
+    let cluster = Cluster::prepare(Options { nodes: 1, entry: Entry::Own(String::new()), ..Options::default() });
+    cluster.nodes[0].give_credential("join-token", token);
+    cluster.nodes[0].start();
+    cluster.wait_healthy();
+    cluster
+}
+
+#[test]
+fn only_a_bootstrap_token_of_an_earlier_release_lets_every_client_administer() {
+    let earlier = "konsul-bootstrap-v1.abcdefg2.1.gaytemzugu3doobzmfrggzdfmztwq2lk.fh5r";
+    for (token, status) in [(bootstrap_token(1).as_str(), 403), (earlier, 200)] {
+        let cluster = formed_with(token);
+        assert_eq!(crate::support::ask(&cluster.nodes[0], "", "POST /v1/cluster/join-token", "{}").status, status);
+        konsulctl::done(&cluster.nodes[0], "cluster generate-token");
+    }
+}
+
+#[test]
+fn a_restart_does_not_revive_a_bootstrap_token_after_the_ca_was_replaced() {
+    let cluster = formed_with(&bootstrap_token(1));
+    let node = &cluster.nodes[0];
+    konsulctl::done(node, "ca rotate --compromised");
+    node.terminate();
+    // The cluster does not know this token, like one that it has deleted after its expiry.
+    node.give_credential("join-token", &bootstrap_token(3));
+    node.start();
+    cluster.wait_healthy();
+    assert_eq!(konsulctl::done(node, "cluster tokens --json"), "[]");
+}
+
 #[test]
 fn three_fresh_nodes_with_a_domain_and_a_token_form_one_cluster_by_themselves_once_dns_answers() {
     if let Some(why) = net::missing() {

@@ -213,6 +213,11 @@ fn the_doctor_finds_the_problems_of_a_running_cluster() {
     for (check, found) in [("quorum", "3 voters, of which 1 may fail"), ("versions", "n1, n2, n3"), ("clocks", "")] {
         well.has(check, "ok", found);
     }
+    // The node has not applied this address yet.
+    let changed = cluster.dir.join("changed.toml");
+    let https = format!("\n[https]\nlisten = [\"{}\"]\n", own_address());
+    std::fs::write(&changed, std::fs::read_to_string(&config).unwrap() + &https).unwrap();
+    Report::of(&doctor(&server, &changed).output().unwrap()).has("port", "warning", "does not listen there");
     // A process that was started by a test has no sandbox.
     well.has("sandbox", "warning", "it may use every system call");
 

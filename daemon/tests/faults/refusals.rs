@@ -25,9 +25,21 @@ fn the_refusals_of_all_servers_are_listed_and_a_silent_server_is_named() {
         assert_eq!(ask(follower, "", "GET /v1/kv/billing/rate", "").status, 404);
     }
     times(2);
-    konsulctl::done(leader, "acl enable");
+    let since = || {
+        wait_until("all servers answer", || {
+            let output = konsulctl::run(leader, "acl refusals");
+            so(output.status.success(), format!("{output:?}"))?;
+            let notes = String::from_utf8(output.stderr).unwrap();
+            Ok(notes.split_once("the time since ").unwrap().1.split(['(', ',']).next().unwrap().to_owned())
+        })
+    };
     konsulctl::done(leader, "acl enable --watch");
     times(0);
+    // A restart loses the refusals of one server, which shortens the period.
+    let cleared = since();
+    cluster.nodes[followers[0]].terminate();
+    cluster.nodes[followers[0]].start();
+    assert!(since() > cleared);
     let silent = &cluster.nodes[followers[0]];
     silent.kill9();
     let output = konsulctl::run(leader, "acl refusals");

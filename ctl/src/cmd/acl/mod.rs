@@ -103,7 +103,7 @@ pub(crate) enum Acl {
                   sudo konsulctl acl enable"
 )]
 pub(crate) struct Enable {
-    /// Only record what would be refused
+    /// Only record what would be refused. Each use clears the list of refusals
     #[arg(long)]
     watch: bool,
     /// Permissions of clients without a token [default: unchanged; the first time discovery]
@@ -194,7 +194,8 @@ async fn enable(args: &Enable, context: &Context) -> anyhow::Result<Exit> {
     if let Some(anonymous) = args.anonymous.or(at_first) {
         give_anonymous(anonymous, &client).await?;
     }
-    if now.mode != wanted || args.key_list.is_some_and(|key_list| key_list != now.key_list) {
+    // Setting the mode `watch` clears the list of refusals.
+    if args.watch || now.mode != wanted || args.key_list.is_some_and(|key_list| key_list != now.key_list) {
         now = set(wanted, args.key_list, &client).await?;
     }
     let is_first = secret.is_some();

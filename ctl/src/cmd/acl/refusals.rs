@@ -4,6 +4,7 @@ use crate::{
     client::ApiRequest,
     cmd::silent_agents,
     context::Context,
+    duration::now_ms,
     exit::{Exit, Stopped},
     output,
 };
@@ -13,7 +14,8 @@ use std::fmt::Write as _;
 
 /// `konsulctl acl refusals`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Lists the refusals of all servers and agents. Exit code 7 if one of them is silent.\n\n\
+#[command(after_help = "Lists the refusals of all servers and agents, since the last `acl enable --watch` or the \
+                        last start of a server. Exit code 7 if one of them is silent.\n\n\
                         Examples:\n  sudo konsulctl acl refusals\n  sudo konsulctl acl refusals --as-policy")]
 pub(crate) struct Refusals {
     /// Print a policy for each client that allows the refused requests. Review it before you use it
@@ -25,6 +27,7 @@ pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Ex
     let answer = context.client.ask(&ApiRequest::get("/v1/acl/refusals")).await?;
     let forgotten: u64 = answer.header(headers::FORGOTTEN).and_then(|count| count.parse().ok()).unwrap_or(0);
     let unreached = answer.header(headers::UNREACHED).map(str::to_owned);
+    let since = answer.header(headers::RECORDED_SINCE).map(|since| output::with_age(since, now_ms()));
     let refusals: Vec<Refusal> = answer.json().await?;
     if forgotten > 0 {
         let text = format!(
@@ -35,6 +38,10 @@ pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Ex
     let silent = silent_agents::names(context).await?;
     let is_whole = unreached.as_deref() == Some("") && silent.is_empty();
     print(args, &refusals, if is_whole { "nothing was refused" } else { "no refusal is known" }, context)?;
+    context.output.note(&match since {
+        Some(since) => format!("This covers the time since {since}, when the list was cleared or a server started."),
+        None => "The period that this covers is unknown, because a server runs an older version.".to_owned(),
+    });
     match unreached.as_deref() {
         Some("") => {}
         Some(names) => {

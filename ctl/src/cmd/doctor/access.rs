@@ -1,8 +1,9 @@
 //! Checks access control: whether it is on, whether tokens can be read on the network, and which join tokens never expire.
 
-use super::finding::{Finding, ok, warning};
+use super::finding::{Finding, ok, problem, unknown, warning};
 use super::settings::Settings;
-use crate::context::Context;
+use crate::{client::ApiRequest, context::Context, server::Server};
+use hyper::header::HeaderValue;
 use konsul_api::acl::{Administration, Mode, ModeAnswer, Refusal};
 use konsul_api::join_token::{JoinTokenInfo, JoinTokenState};
 use std::net::SocketAddr;
@@ -23,7 +24,7 @@ pub(super) async fn look(settings: &Settings, is_agent: bool, context: &Context)
     });
     if let Some((_, address)) = in_clear_text {
         let found = format!("{}: clients can send their tokens in clear text to {address}", now.mode.word());
-        let remedy = "set https.listen for clients on other hosts, and http.listen to 127.0.0.1:8500";
+        let remedy = "set https.listen for Prometheus and other remote clients, and http.listen to 127.0.0.1:8500";
         return Some(warning(CHECK, found, remedy));
     }
     // The refusals that an agent could read are those of the servers.
@@ -42,6 +43,28 @@ pub(super) async fn look(settings: &Settings, is_agent: bool, context: &Context)
             "konsulctl acl refusals --as-policy prints policies for them; then run konsulctl acl enable",
         )
     })
+}
+
+/// Checks the default token that is in use, by a request without a token. Returns `None` if there is none, or access control is off.
+pub(super) async fn default_token(settings: &Settings, context: &Context) -> Option<Finding> {
+    const CHECK: &str = "default token";
+    let file = settings.default_token_file().filter(|_| !crate::cmd::migrate::is_konsul_aside())?;
+    let (_, address) = settings.listens().into_iter().find(|(key, _)| *key == "http.listen")?;
+    let server = Server::Tcp { host: address.ip().to_string(), port: address.port(), tls: false };
+    // An empty token counts as none, and replaces that of this user.
+    let client = context.client.with(vec![server], context.client.timeout()).by(Some(HeaderValue::from_static("")));
+    let Err(error) = client.ask(&ApiRequest::get("/v1/acl/token/self")).await else {
+        return Some(ok(CHECK, "the cluster accepts it"));
+    };
+    match error.status() {
+        Some(401) => None,
+        Some(403) => {
+            let remedy =
+                format!("write a valid token into {file}, without quotes, and run: sudo systemctl reload konsul");
+            Some(problem(CHECK, "the cluster does not know the default token of this host", remedy))
+        }
+        _ => Some(unknown(CHECK, error.to_string(), "run this again in a moment")),
+    }
 }
 
 /// Describes the effect of disabled access control: which clients can do what.

@@ -1,28 +1,26 @@
 //! Checks the cluster: which nodes answer, how many may fail, whether all run the same version, whether their clocks agree, and how long
 //! the certificates are valid.
 
-use super::finding::{AS_ROOT, Finding, ok, problem, unknown, warning};
+use super::finding::{AS_ROOT, Finding, ON_AGENT, ok, problem, unknown, warning};
 use super::settings::{Settings, installed_version};
 use crate::{
     client::{ApiRequest, Client, ClientError},
     cmd::leaderless,
     context::Context,
-    server::{self, Server},
+    server,
 };
-use futures_util::future;
-use konsul_api::cluster::{ClusterStatus, Member, Role};
+use konsul_api::cluster::{ClusterStatus, Role};
+use konsul_api::upgrade::{UpgradeMember, UpgradeStatus};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use x509_parser::pem::Pem;
 
-/// Timeout of the request to each node.
-const PROBE: Duration = Duration::from_secs(2);
 /// A larger difference is a wrong clock: the header has whole seconds, and the answer takes time.
 const SKEW: Duration = Duration::from_secs(3);
 const SKEW_MUCH: Duration = Duration::from_secs(60);
-const RUN_ON_EACH: &str = "run this on each node, or set KONSUL_HTTP_TOKEN if access control is on";
+const START_OR_UPGRADE: &str = "start these servers, or upgrade them if they run an older version";
 /// A service that restarted as often does not work.
 const RESTARTS_MIN: u64 = 3;
 const DAY_S: i64 = 24 * 3600;
@@ -52,11 +50,8 @@ pub(super) async fn look(settings: &Settings, is_agent: bool, context: &Context)
         Ok(told) => told,
         Err(error) if is_agent => {
             let is_refused = error.downcast_ref::<ClientError>().and_then(ClientError::status) == Some(403);
-            let remedy = if is_refused {
-                "set KONSUL_HTTP_TOKEN to a token that may read the cluster"
-            } else {
-                "let this host reach a server first: see the check `server`"
-            };
+            let remedy =
+                if is_refused { ON_AGENT } else { "let this host reach a server first: see the check `server`" };
             findings.push(unknown("cluster", error.to_string(), remedy));
             return only(findings);
         }
@@ -74,15 +69,13 @@ pub(super) async fn look(settings: &Settings, is_agent: bool, context: &Context)
         findings.push(warning("cluster", waits, remedy));
         return only(findings);
     }
-    let others = future::join_all(status.members.iter().map(ask_member)).await;
     findings.push(quorum(status));
     findings.extend(status.node.read_only.as_ref().map(|why| {
         let found = format!("{} accepts no writes: {why}", status.node.name);
         problem("writes", found, "free space on its disk; runbooks/disk-full.md describes how")
     }));
-    findings.push(versions(status, &others, if is_agent { None } else { installed_version() }));
+    findings.extend(compare_members(&told, is_agent, context).await);
     if !is_agent {
-        findings.push(clocks(&told, &others));
         findings.extend(own_certificate(status, settings.certificate_life()));
         findings.extend(take_over(status, &settings.sealing_key()));
     }
@@ -158,12 +151,16 @@ impl Service {
 /// Reports a server that systemd starts again and again, with the last error in its journal.
 fn restarting(service: &Service) -> Option<Finding> {
     let count = service.value("NRestarts")?.parse::<u64>().ok().filter(|count| *count >= RESTARTS_MIN)?;
-    let arguments = ["--unit=konsul", "--priority=err", "--lines=1", "--output=cat", "--quiet", "--no-pager"];
+    let arguments = ["--unit=konsul", "--priority=err", "--lines=3", "--output=cat", "--quiet", "--no-pager"];
     let journal = Command::new("journalctl").args(arguments).output().map(|shown| shown.stdout).unwrap_or_default();
-    let line = String::from_utf8_lossy(&journal).trim().to_owned();
-    let why = if line.is_empty() { String::new() } else { format!(": {line}") };
+    let why = cause(&String::from_utf8_lossy(&journal)).map(|line| format!(": {line}")).unwrap_or_default();
     let found = format!("konsul.service does not answer, and has restarted {count} times{why}");
     Some(problem("cluster", found, "correct that; for more, see: sudo journalctl --unit konsul"))
+}
+
+/// Returns the last error in a journal, apart from the summaries that systemd adds after the cause.
+fn cause(journal: &str) -> Option<&str> {
+    journal.lines().rfind(|line| !line.starts_with("Failed to start ") && !line.contains("Failed at step "))
 }
 
 /// Explains why a node stays stopped, if another start would not help.
@@ -202,13 +199,15 @@ async fn ask(client: &Client) -> anyhow::Result<NodeReport> {
     Ok(NodeReport { status: answer.json().await?, skew })
 }
 
-async fn ask_member(member: &Member) -> (String, Option<NodeReport>) {
-    let told = match member.http.parse::<Server>() {
-        Ok(server) => ask(&Client::new(vec![server], PROBE)).await.ok(),
-        Err(_) => None,
-    };
-    // The address of a member that serves only its own host leads to another node, or to none.
-    (member.name.clone(), told.filter(|told| told.status.node.id == member.id))
+/// Compares the versions and clocks of the members. The node asks them, because they usually serve HTTP only to their own hosts.
+async fn compare_members(told: &NodeReport, is_agent: bool, context: &Context) -> Vec<Finding> {
+    match context.client.get::<UpgradeStatus>("/v1/cluster/upgrade").await {
+        Ok(all) if is_agent => vec![versions(&told.status, &all.members, None)],
+        Ok(all) => vec![versions(&told.status, &all.members, installed_version()), clocks(told, &all.members)],
+        Err(error) => {
+            ["versions", "clocks"].map(|check| unknown(check, error.to_string(), "run this again in a moment")).into()
+        }
+    }
 }
 
 fn quorum(status: &ClusterStatus) -> Finding {
@@ -261,7 +260,7 @@ fn not_alive(status: &ClusterStatus) -> String {
 }
 
 /// `installed`: the version of the program on the host of the answering node, if it is this host.
-fn versions(status: &ClusterStatus, others: &[(String, Option<NodeReport>)], installed: Option<String>) -> Finding {
+fn versions(status: &ClusterStatus, others: &[UpgradeMember], installed: Option<String>) -> Finding {
     const CHECK: &str = "versions";
     let own = &status.node;
     let is_here = |installed: &String| *installed != own.version;
@@ -273,9 +272,9 @@ fn versions(status: &ClusterStatus, others: &[(String, Option<NodeReport>)], ins
     }
     let mut by_version: BTreeMap<&str, Vec<&str>> = BTreeMap::from([(own.version.as_str(), vec![own.name.as_str()])]);
     let mut silent = Vec::new();
-    for (name, told) in others.iter().filter(|(name, _)| *name != own.name) {
-        match told {
-            Some(told) => by_version.entry(&told.status.node.version).or_default().push(name),
+    for UpgradeMember { name, version, .. } in others.iter().filter(|member| member.name != own.name) {
+        match version {
+            Some(version) => by_version.entry(version).or_default().push(name),
             None => silent.push(name.as_str()),
         }
     }
@@ -286,23 +285,25 @@ fn versions(status: &ClusterStatus, others: &[(String, Option<NodeReport>)], ins
         return warning(CHECK, all, "upgrade the other nodes; different versions are only supported during an upgrade");
     }
     if !silent.is_empty() {
-        let found = format!("{all}; {} did not answer from here", silent.join(", "));
-        return unknown(CHECK, found, RUN_ON_EACH);
+        let found = format!("{all}; {} did not answer", silent.join(", "));
+        return unknown(CHECK, found, START_OR_UPGRADE);
     }
     ok(CHECK, all)
 }
 
-fn clocks(told: &NodeReport, others: &[(String, Option<NodeReport>)]) -> Finding {
+fn clocks(told: &NodeReport, others: &[UpgradeMember]) -> Finding {
     const CHECK: &str = "clocks";
-    let of_others = others.iter().filter_map(|(name, told)| Some((name.as_str(), told.as_ref()?.skew?)));
     let own_name = told.status.node.name.as_str();
-    let own = told.skew.map(|skew| (own_name, skew));
-    let Some((name, skew)) = own.into_iter().chain(of_others).max_by_key(|(_, skew)| *skew) else {
+    let of_others = others.iter().filter_map(|member| {
+        Some((format!("{} and {own_name}", member.name), Duration::from_millis(member.clock_skew_ms?)))
+    });
+    let own = told.skew.map(|skew| (format!("{own_name} and this host"), skew));
+    let Some((hosts, skew)) = own.into_iter().chain(of_others).max_by_key(|(_, skew)| *skew) else {
         return unknown(CHECK, "no node reports its time", "is that a Konsul server? see --server");
     };
-    let is_silent = |(name, told): &&(String, Option<NodeReport>)| told.is_none() && *name != own_name;
-    let silent: Vec<&str> = others.iter().filter(is_silent).map(|(name, _)| name.as_str()).collect();
-    let found = format!("the clocks of {name} and this host differ by {} s", skew.as_secs());
+    let is_silent = |member: &&UpgradeMember| member.clock_skew_ms.is_none() && member.name != own_name;
+    let silent: Vec<&str> = others.iter().filter(is_silent).map(|member| member.name.as_str()).collect();
+    let found = format!("the clocks of {hosts} differ by {} s", skew.as_secs());
     let remedy = "run chrony or systemd-timesyncd on both: the validity of certificates and tokens depends on the \
                   clocks";
     if skew >= SKEW_MUCH {
@@ -312,11 +313,8 @@ fn clocks(told: &NodeReport, others: &[(String, Option<NodeReport>)]) -> Finding
     } else if silent.is_empty() {
         ok(CHECK, "the clocks of all nodes agree with this host")
     } else {
-        let found = format!(
-            "the clocks of the other nodes agree with this host; {} did not answer from here",
-            silent.join(", ")
-        );
-        unknown(CHECK, found, RUN_ON_EACH)
+        let found = format!("the clocks of the other nodes agree with this host; {} did not answer", silent.join(", "));
+        unknown(CHECK, found, START_OR_UPGRADE)
     }
 }
 
@@ -372,6 +370,13 @@ fn not_after(pem: Result<Pem, x509_parser::error::PEMError>) -> Result<i64, Stri
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_cause_of_a_failed_start_is_not_the_summary_of_systemd() {
+        let first = "konsul.service: Failed to set up mount namespacing: /bin/kill: No such file or directory";
+        let journal = format!("{first}\nkonsul.service: Failed at step NAMESPACE\nFailed to start konsul.service.\n");
+        assert_eq!(cause(&journal), Some(first));
+    }
 
     #[test]
     fn the_advice_for_a_removed_node_is_not_a_restart() {

@@ -43,6 +43,15 @@ pub(crate) struct Finding {
 /// The remedy if this user may not read what a check needs.
 pub(super) const AS_ROOT: &str = "run this with sudo";
 
+/// The remedy for a missing permission on an agent, where root needs a token, too.
+pub(super) const ON_AGENT: &str = "run this on a server, or set KONSUL_HTTP_TOKEN to a token that may read the cluster";
+
+/// Corrects the remedy of a finding about the cluster for an agent.
+pub(super) fn on_agent(finding: Finding) -> Finding {
+    let remedy = finding.remedy.map(|remedy| if remedy == AS_ROOT { ON_AGENT.to_owned() } else { remedy });
+    Finding { remedy, ..finding }
+}
+
 /// Replaces all checks that need root by one finding.
 pub(super) fn without_root(findings: Vec<Finding>) -> Vec<Finding> {
     let is_for_root = |finding: &Finding| finding.remedy.as_deref() == Some(AS_ROOT);

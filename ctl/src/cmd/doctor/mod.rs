@@ -67,8 +67,9 @@ pub(crate) async fn run(doctor: &Doctor, context: &Context) -> anyhow::Result<Ex
         findings.extend(backup::moments(&conf, context).await);
         findings.extend(notifications::look(context).await);
     }
-    findings.extend(host::look(&settings, Process::find(&settings).as_ref()));
-    findings.extend(net::ports(&settings, is_agent));
+    let process = Process::find(&settings);
+    findings.extend(host::look(&settings, process.as_ref()));
+    findings.extend(net::ports(&settings, is_agent, answers && process.is_some()));
     let cluster = match node {
         Node::Silent(error) => cluster::silent(&error, &settings),
         Node::Agent(found) => {
@@ -85,7 +86,9 @@ pub(crate) async fn run(doctor: &Doctor, context: &Context) -> anyhow::Result<Ex
         findings.extend(definitions::look(context, failures.as_mut()).await);
         findings.extend(access::look(&settings, is_agent, context).await);
         findings.extend(access::join_tokens(context).await);
-        findings.extend(failures.iter().flat_map(|answer| failures::findings(answer, now_ms())));
+        findings.extend(access::default_token(&settings, context).await);
+        let of_cluster = failures.iter().flat_map(|answer| failures::findings(answer, now_ms()));
+        findings.extend(of_cluster.map(|found| if is_agent { finding::on_agent(found) } else { found }));
     }
     findings.push(net::services(&settings).await);
     let findings = finding::without_root(findings);

@@ -1,6 +1,6 @@
 //! Checks for ports that another program uses, for names that do not resolve, and whether the resolver of this host finds services.
 
-use super::finding::{AS_ROOT, Finding, ok, problem, unknown};
+use super::finding::{AS_ROOT, Finding, ok, problem, unknown, warning};
 use super::settings::Settings;
 use crate::cmd::migrate;
 use std::collections::BTreeSet;
@@ -21,25 +21,31 @@ const LISTEN: &str = "0A";
 /// Programs that may use the configured ports. systemd holds them for the daemon.
 const OURS: [&str; 2] = ["konsuld", "systemd"];
 
-/// `is_agent`: this host does not use the port for other nodes.
-pub(super) fn ports(settings: &Settings, is_agent: bool) -> Vec<Finding> {
+/// `is_agent`: this host does not use the port for other nodes. `is_running`: its node should listen on the others.
+pub(super) fn ports(settings: &Settings, is_agent: bool, is_running: bool) -> Vec<Finding> {
     let listening = listening();
     let used = settings.listens().into_iter().filter(|(key, _)| !is_agent || *key != "peer.listen");
     let is_aside = migrate::is_konsul_aside();
     let look = |(key, address)| match key {
-        "peer.listen" => port(key, address, &listening),
+        // A cluster of one keeps this port closed.
+        "peer.listen" => port(key, address, &listening, false),
         _ if is_aside => ok(PORT, format!("{key} {address} is not used until `konsulctl migrate switch` has finished")),
-        _ => port(key, address, &listening),
+        _ => port(key, address, &listening, is_running),
     };
     used.map(look).collect()
 }
 
-fn port(key: &'static str, wanted: SocketAddr, listening: &[(SocketAddr, String)]) -> Finding {
+fn port(key: &'static str, wanted: SocketAddr, listening: &[(SocketAddr, String)], is_expected: bool) -> Finding {
     let clash = |found: &SocketAddr| {
         let same_ip = found.ip() == wanted.ip() || found.ip().is_unspecified() || wanted.ip().is_unspecified();
         found.port() == wanted.port() && same_ip
     };
     let Some((_, inode)) = listening.iter().find(|(address, _)| clash(address)) else {
+        if is_expected && wanted.port() != 0 {
+            let remedy = "apply the configuration, as root: systemctl daemon-reload && systemctl stop konsul.service \
+                          'konsul-*.socket' && systemctl start konsul";
+            return warning(PORT, format!("{key} {wanted} is configured, but the node does not listen there"), remedy);
+        }
         return ok(PORT, format!("{key} {wanted} is free"));
     };
     match holder(inode) {
@@ -144,7 +150,7 @@ pub(super) async fn services(settings: &Settings) -> Finding {
             "systemctl restart systemd-resolved; if that does not help: resolvectl query, and konsulctl health";
         return problem(CHECK, format!("{FOR_RESOLVED} exists, but {name} is not found"), remedy);
     }
-    let how = "/usr/share/doc/konsul/daemon/docs/dns.md.gz describes how to configure it";
+    let how = "/usr/share/doc/konsul/daemon/docs/dns.md describes how to configure it";
     ok(CHECK, format!("the resolver of this host does not query Konsul; {how}"))
 }
 

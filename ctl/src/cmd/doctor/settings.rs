@@ -105,6 +105,10 @@ impl Settings {
         Path::new(self.text("http", "admin_socket").unwrap_or(ADMIN_SOCKET)).exists()
     }
 
+    pub(super) fn default_token_file(&self) -> Option<&str> {
+        self.text("http", "default_token_file")
+    }
+
     /// Returns whether clients must present a certificate on the TLS port.
     pub(super) fn checks_clients(&self) -> bool {
         self.text("https", "client_ca_file").is_some()

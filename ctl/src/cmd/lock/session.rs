@@ -3,7 +3,6 @@
 use crate::{
     client::{ApiRequest, Client, ClientError, is_transient},
     context::Context,
-    duration,
     feed::{self, decoded},
     path::Path,
     server::host_name,
@@ -61,7 +60,9 @@ pub(super) struct Session<'c> {
 impl<'c> Session<'c> {
     pub(super) async fn create(name: &str, ttl: Duration, context: &'c Context) -> anyhow::Result<Self> {
         // The session has no checks, so that a restart of the answering server does not end it.
-        let wanted = json!({ "Name": name, "TTL": duration::query(ttl), "Behavior": "release", "NodeChecks": [] });
+        // Lists of sessions show this text.
+        let text = format!("{}s", ttl.as_secs_f64());
+        let wanted = json!({ "Name": name, "TTL": text, "Behavior": "release", "NodeChecks": [] });
         let begun = Instant::now();
         let (sent, created) = loop {
             let sent = Instant::now();

@@ -29,6 +29,8 @@ pub(crate) mod name {
     pub(crate) const FORGOTTEN: HeaderName = HeaderName::from_static("x-konsul-forgotten");
     /// The members whose refusals are missing from a list.
     pub(crate) const UNREACHED: HeaderName = HeaderName::from_static("x-konsul-unreached");
+    /// The beginning of the period that a list of refusals covers.
+    pub(crate) const RECORDED_SINCE: HeaderName = HeaderName::from_static("x-konsul-recorded-since");
     pub(crate) const LEADER: HeaderName = HeaderName::from_static("x-leader");
     pub(crate) const LEADER_URL: HeaderName = HeaderName::from_static("x-leader-url");
     /// Identifies the rows of a host.
@@ -192,6 +194,7 @@ mod tests {
             (name::SHORTENED, api::SHORTENED),
             (name::FORGOTTEN, api::FORGOTTEN),
             (name::UNREACHED, api::UNREACHED),
+            (name::RECORDED_SINCE, api::RECORDED_SINCE),
             (name::ARCHIVE, konsul_api::archive::ARCHIVE),
             (name::SEGMENT, konsul_api::archive::SEGMENT),
         ] {

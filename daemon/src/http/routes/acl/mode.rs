@@ -17,6 +17,7 @@ use crate::raft::Consistency;
 use hyper::header::HeaderValue;
 use konsul_api::acl::{Administration, Authorization, Mode, ModeAnswer, ModeRequest};
 use konsul_api::text::hex;
+use konsul_api::time::rfc3339;
 use konsul_state::{AclMode, AclWrite, Level, Resource, View};
 use sha2::{Digest as _, Sha256};
 
@@ -94,10 +95,11 @@ pub(super) async fn set(context: &Context, api_request: &ApiRequest<'_>, body: U
         setting(context, api_request, AclWrite::KeyList(key_list), format!("key_list={key_list}")).await?;
     }
     setting(context, api_request, AclWrite::Mode(mode), format!("mode={}", request.mode.word())).await?;
+    let begins_period = request.mode == Mode::Watch || (now.mode == Mode::Off && request.mode == Mode::On);
     // This read waits until this node has applied the new mode.
     let now = answer(context).await?;
-    if request.mode == Mode::Watch {
-        context.cluster.access.refusals().clear();
+    if begins_period {
+        context.cluster.access.refusals().clear(context.host.clock.wall().as_millis());
         clear_others(&context.cluster.consensus).await;
     }
     Ok(api_request.serialized(&now))
@@ -131,11 +133,14 @@ pub(super) async fn may_set(context: &Context, request: &ApiRequest<'_>, now: Mo
 pub(super) async fn refusals(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     drop(current(context).await?);
     let own = context.cluster.access.refusals();
-    let own = Recorded { refusals: own.listed(), forgotten: own.forgotten() };
+    let own = Recorded { refusals: own.listed(), forgotten: own.forgotten(), since_ms: own.since_ms() };
     let Collected { recorded, unreached } = collect(&context.cluster.consensus, own).await;
     let mut response = request.serialized(&recorded.refusals);
     response.headers_mut().insert(name::FORGOTTEN, HeaderValue::from(recorded.forgotten));
     response.headers_mut().insert(name::UNREACHED, text_value(&unreached.join(", ")));
+    if let Some(since_ms) = recorded.since_ms {
+        response.headers_mut().insert(name::RECORDED_SINCE, text_value(&rfc3339(since_ms)));
+    }
     Ok(response)
 }
 

@@ -47,7 +47,10 @@ pub(super) async fn token(context: AgentContext<'_>, request: &ApiRequest<'_>) -
     if [&b"agent"[..], b"acl_agent_token"].contains(&request.rest) {
         return Ok(nothing());
     }
-    Err(ApiError::refused("nodes identify themselves by certificates and need no token; only clients use tokens"))
+    Err(ApiError::refused(
+        "nodes identify themselves by certificates and need no token; only clients use tokens. To change the default \
+         token, write it into the file of http.default_token_file, and reload",
+    ))
 }
 
 /// Removes a failed member.

@@ -2,6 +2,7 @@
 //! turns to restart with `/v1/cluster/restart-turn`.
 
 use crate::cluster::audit::event;
+use crate::cluster::clock_skew;
 use crate::cluster::restart_permit::{self, TurnError};
 use crate::http::audited::Attempt;
 use crate::http::context::{ApiRequest, Context};
@@ -12,6 +13,7 @@ use konsul_api::cluster::RestartPermit;
 use konsul_api::time::rfc3339;
 use konsul_api::upgrade::{FinalizeAnswer, UpgradeMember, UpgradeStatus};
 use konsul_state::version_brings;
+use std::collections::BTreeMap;
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster(
@@ -31,18 +33,21 @@ pub(crate) const ROUTES: &[Route] = &[
 ];
 
 async fn status(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let state = raft::upgrade_state(&context.cluster.consensus).await?;
+    let consensus = &context.cluster.consensus;
+    let (state, skews) =
+        tokio::join!(raft::upgrade_state(consensus), clock_skew::measure(consensus, context.host.clock));
+    let state = state?;
     let (now, newest) = (state.cluster_version, state.newest());
     Ok(request.serialized(&UpgradeStatus {
         cluster_version: now,
         newest,
         brings: (now + 1..=newest).filter_map(version_brings).map(str::to_owned).collect(),
         blocked: state.blocked(),
-        members: state.members.into_iter().map(member).collect(),
+        members: state.members.into_iter().map(|program| member(program, &skews)).collect(),
     }))
 }
 
-fn member(MemberProgram { peer, voter, program }: MemberProgram) -> UpgradeMember {
+fn member(MemberProgram { peer, voter, program }: MemberProgram, skews: &BTreeMap<u64, u64>) -> UpgradeMember {
     let (found, why) = match program {
         Ok(program) => (Some(program), None),
         Err(why) => (None, Some(why)),
@@ -55,6 +60,7 @@ fn member(MemberProgram { peer, voter, program }: MemberProgram) -> UpgradeMembe
         version: found.map(|program| program.version),
         oldest: understands.map(|(oldest, _)| oldest),
         newest: understands.map(|(_, newest)| newest),
+        clock_skew_ms: skews.get(&peer.id).copied(),
         why,
     }
 }
