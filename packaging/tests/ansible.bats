@@ -1,6 +1,6 @@
 #!/usr/bin/env bats
 # The Ansible role on hosts with a real systemd, with the inventory and the playbook of daemon/docs/ansible.md. Host 4 is web7.
-# `scripts/test hosts` runs it.
+# `scripts/test deploy` runs it.
 # The tests depend on each other and run in this order.
 
 load hosts

@@ -1,6 +1,6 @@
 #!/usr/bin/env bats
 # The package on a host with Consul: it leaves Consul untouched, and replaces a single server without access control.
-# `scripts/test hosts` runs it.
+# `scripts/test install` runs it.
 # The tests depend on each other and run in this order.
 
 load hosts

@@ -1,6 +1,6 @@
 #!/usr/bin/env bats
 # The container image and compose.yml: three containers with the settings of compose.yml, started by runc, because Docker needs its daemon.
-# `scripts/test hosts` runs it.
+# `scripts/test deploy` runs it.
 # The tests depend on each other and run in this order.
 
 load hosts

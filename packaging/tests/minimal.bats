@@ -1,5 +1,5 @@
 #!/usr/bin/env bats
-# Hosts with nothing but systemd, sudo and the dependencies that the package declares. `scripts/test hosts` runs it.
+# Hosts with nothing but systemd, sudo and the dependencies that the package declares. `scripts/test install` runs it.
 # The tests depend on each other and run in this order.
 
 load hosts

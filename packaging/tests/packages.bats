@@ -1,7 +1,7 @@
 #!/usr/bin/env bats
 # The packages from the view of their users: the commands of README.md and daemon/docs/operate.md, run on new hosts by a user who is not
 # root. The tests also cover the files that an upgrade keeps and removal leaves behind, and the scripts of the .rpm.
-# `scripts/test hosts` runs it.
+# `scripts/test install` runs it.
 # The tests depend on each other and run in this order.
 
 load hosts

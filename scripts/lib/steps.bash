@@ -1,6 +1,9 @@
 # The steps of scripts/test, and the programs that each of them needs.
 # shellcheck shell=bash disable=SC2034
 
+# shellcheck source=scripts/lib/parts.bash
+. scripts/lib/parts.bash
+
 # The exit code of a step that did not run.
 SKIPPED=77
 
@@ -33,10 +36,12 @@ declare -A NEEDS=(
   [upgrade]="$BUILDS git mkfs.ext4"
   [package]=$PACKS
   [production]=$PACKS
-  [hosts]="$PACKS bats jq ip mkfs.ext4 python3 virtualenv age curl gpg ssh systemd-nspawn mmdebstrap runc umoci"
+  [hosts]="$PACKS bats jq ip mkfs.ext4 python3 virtualenv age curl gpg ssh systemd-nspawn mmdebstrap"
   [release]="$PACKS bats jq ip python3 curl gpg zstd apt-ftparchive createrepo_c dnf cmark-gfm mandoc update-ca-certificates umoci"
 )
+NEEDS[deploy]="${NEEDS[hosts]} runc umoci"
 NEEDS[typed]=${NEEDS[hosts]}
+NEEDS[install]=${NEEDS[hosts]}
 NEEDS[migrate]=${NEEDS[hosts]}
 NEEDS[cluster]=${NEEDS[faults]}
 # The Debian packages of the programs that have another name.
@@ -80,10 +85,10 @@ step_plain() { RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/lib/lint run_tests --no-run 
 step_unit() { run_tests --lib --bins --test cli --test wire --test tidy; }
 step_test() { run_tests; }
 # Some unit tests check more as root, and CI runs `cargo test` as an ordinary user.
-step_faults() { run_tests --test faults --test surface && run_tests --lib --bins -- root; }
-step_systemd() { run_tests --test systemd; }
-step_discovery() { run_tests --test discovery; }
-step_cluster() { run_tests --test cluster --test faults; }
+step_faults() { rust_parts --test faults --test surface && rust_parts --lib --bins -- root; }
+step_systemd() { rust_parts --test systemd; }
+step_discovery() { rust_parts --test discovery; }
+step_cluster() { rust_parts --test cluster --test faults; }
 
 # Runs a command as root in a separate network namespace, where no port is in use and packets may be filtered.
 in_own_network() {
@@ -115,7 +120,7 @@ step_python() {
 # The environment is created before, because PyPI cannot be reached from the network namespace of bats.
 step_scripts() {
   # shellcheck source=/dev/null
-  . scripts/lib/moto.bash && moto_environment "$PWD" >/dev/null && in_own_network bats scripts/tests
+  . scripts/lib/moto.bash && moto_environment "$PWD" >/dev/null && bats_parts in_own_network scripts/tests/*.bats
 }
 step_ui() {
   local tests=daemon/tests/ui
@@ -172,9 +177,9 @@ step_previous() {
 }
 step_upgrade() {
   step_previous &&
-    PREVIOUS_KONSULD=$PWD/target/previous/debug/konsuld run_tests --test faults -- upgraded traced one_gibibyte --ignored --nocapture
+    PREVIOUS_KONSULD=$PWD/target/previous/debug/konsuld rust_parts --test faults -- upgraded traced one_gibibyte --ignored --nocapture
 }
-step_agents() { run_tests --test faults -- many_agents agent_upgrade --ignored --nocapture --test-threads "$(nproc)"; }
+step_agents() { rust_parts --test faults -- many_agents agent_upgrade --ignored --nocapture --test-threads "$(nproc)"; }
 
 # packages_twice DIRECTORY COMMAND OPTION...: runs scripts/package twice, with the command in between, and compares the packages.
 packages_twice() {
@@ -199,7 +204,7 @@ step_production() {
 }
 step_release() {
   [[ $EUID -eq 0 ]] || skip "needs root"
-  cargo fetch --locked && in_own_network bats --timing packaging/tests/{release,arm64}.bats
+  cargo fetch --locked && bats_parts in_own_network packaging/tests/{release,arm64}.bats
 }
 # Each client runs in a separate network, and one time limit holds for all of them.
 step_clients() {
@@ -213,10 +218,12 @@ on_hosts() {
   unshare --net true 2>/dev/null || skip "no network namespaces here"
   if [[ -z ${PACKAGES:-} ]]; then
     export PACKAGES=$PWD/target/package/test
-    grep --quiet '^package *ok ' "$SUMMARY" || scripts/package --profile test || return
+    [[ -n $ONLY_PARTS ]] || grep --quiet '^package *ok ' "$SUMMARY" || scripts/package --profile test || return
   fi
-  bats --timing "$@"
+  bats_parts command "$@"
 }
-step_hosts() { on_hosts packaging/tests/{hosts,packages,minimal,agents,beside,ansible,image}.bats; }
+step_hosts() { on_hosts packaging/tests/{hosts,agents}.bats; }
+step_install() { on_hosts packaging/tests/{packages,minimal,beside}.bats; }
+step_deploy() { on_hosts packaging/tests/{ansible,image}.bats; }
 step_typed() { on_hosts packaging/tests/runbooks.bats; }
 step_migrate() { on_hosts packaging/tests/migrate.bats; }
