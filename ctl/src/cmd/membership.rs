@@ -12,6 +12,7 @@ use konsul_api::{
         ClusterStatus, Member, MemberState, MembershipAnswer, MembershipRequest, TransferAnswer, TransferRequest,
     },
     number::{majority, to_u64},
+    operator::AutopilotConfiguration,
 };
 use serde::Serialize;
 use std::time::{Duration, Instant};
@@ -126,6 +127,7 @@ pub(crate) async fn move_votes(args: &Move, context: &Context) -> anyhow::Result
         return Err(unmet(text));
     }
     let is_wanted = |member: &Member| wanted.iter().any(|other| other.id == member.id);
+    let is_forced = wanted.len() < 3 || args.force.force || is_below_min_quorum(wanted.len(), context).await?;
     let mut is_changed = false;
     for step in steps(&status, &wanted) {
         match step {
@@ -140,7 +142,7 @@ pub(crate) async fn move_votes(args: &Move, context: &Context) -> anyhow::Result
             Step::Demote(id) => {
                 confirm(|member| member.voter || !is_wanted(member), context).await?;
                 // Only the leader can check the number of voters at the moment of the change.
-                let answer = ask(Change::Demote, id, wanted.len() < 3 || args.force.force, context).await?;
+                let answer = ask(Change::Demote, id, is_forced, context).await?;
                 if answer.already {
                     continue;
                 }
@@ -154,6 +156,20 @@ pub(crate) async fn move_votes(args: &Move, context: &Context) -> anyhow::Result
         context.output.step("done", &args.voters, || "these members vote already".to_owned())?;
     }
     Ok(Exit::Done)
+}
+
+/// Returns whether autopilot's `MinQuorum` is above this number of voters, and warns if so. The voters that the user names take precedence.
+async fn is_below_min_quorum(voters: usize, context: &Context) -> anyhow::Result<bool> {
+    let request = ApiRequest::get("/v1/operator/autopilot/configuration");
+    let AutopilotConfiguration { min_quorum, .. } = context.client.json_within(&request, CHANGE).await?;
+    let is_below = to_u64(voters) < min_quorum;
+    if is_below {
+        context.output.warn(&format!(
+            "Note: {voters} voters are fewer than autopilot's MinQuorum, {min_quorum}; lower it with `konsulctl autopilot \
+             set --min-quorum {voters}`"
+        ));
+    }
+    Ok(is_below)
 }
 
 /// Fails if the answering node reaches no majority, which every step of a move needs.

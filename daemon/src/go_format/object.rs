@@ -313,11 +313,7 @@ fn means_nothing(value: &serde_json::Value) -> bool {
         serde_json::Value::Number(number) => number.as_u64() == Some(0),
         serde_json::Value::String(text) => matches!(text.as_str(), "" | "default" | "0s"),
         serde_json::Value::Array(all) => all.is_empty(),
-        serde_json::Value::Object(members) => members.iter().all(|(name, value)| {
-            // An empty object here asks for a sidecar with the default settings.
-            let is_sidecar = Names::Definition.are_same("SidecarService", name.as_bytes());
-            if is_sidecar { value.is_null() } else { means_nothing(value) }
-        }),
+        serde_json::Value::Object(members) => members.values().all(means_nothing),
     }
 }
 

@@ -57,6 +57,10 @@ fn votes_move_to_another_site_and_back_without_a_failed_write_although_the_comma
     let why = String::from_utf8(refused.stderr).unwrap();
     assert!(refused.status.code() == Some(3) && why.contains("no failure"), "{why}");
     two_moves_at_once(&all);
+    konsulctl::done(first, "autopilot set --min-quorum 5");
+    let moved = konsulctl::run(first, "cluster move n1 n2 n4");
+    assert!(moved.status.success() && String::from_utf8_lossy(&moved.stderr).contains("MinQuorum, 5"), "{moved:?}");
+    assert_eq!(voters(first).unwrap(), ["n1", "n2", "n4"]);
 }
 
 /// Checks that two moves with different voters stop each other, and that a repeated move ends right.

@@ -1,7 +1,7 @@
 //! Reads what the cluster has, and makes the steps of a plan.
 
 use super::{
-    folder::Folder,
+    folder::{Folder, LeftOut},
     plan::{Entries, Step},
     rights,
 };
@@ -40,6 +40,22 @@ pub(super) async fn read(folder: &Folder, context: &Context) -> anyhow::Result<E
         require(&unseen.map(|key| right("key", "read", key)).collect::<Vec<_>>(), context).await?;
     }
     Ok(entries)
+}
+
+/// Returns the files that count as differences, but are not written. `entries`: the result of [`read`].
+pub(super) async fn left_out(folder: &Folder, entries: &Entries, context: &Context) -> anyhow::Result<Vec<LeftOut>> {
+    let mut outside = Entries::new();
+    // A folder of 0.3.0 has no manifest, and its stray files may be the only ones of their prefix.
+    for key in folder.literal_names.keys().filter(|key| !folder.has_manifest && folder.scope.owner(key).is_none()) {
+        let listed: Result<Vec<KvEntry>, ClientError> = context.client.list(Path::kv(key).flag("recurse", true)).await;
+        match listed {
+            Ok(listed) => outside.extend(listed.into_iter().map(|entry| (entry.name().to_vec(), entry))),
+            Err(error) if error.status() == Some(403) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    let strays = entries.iter().chain(&outside).filter_map(|(key, entry)| folder.differing_stray(key, &entry.value));
+    Ok(folder.left_out.iter().cloned().chain(strays).collect())
 }
 
 /// Returns who made the first of these differences: the change that wrote or deleted each key, as far as the history has it.

@@ -60,6 +60,12 @@ pub(super) struct Folder {
     pub(super) left_out: Vec<LeftOut>,
     /// The keys and folders of keys for which stray files and links could stand.
     pub(super) skipped_keys: HashSet<Vec<u8>>,
+    /// The stray files and folders that are keys with `--literal`, as they were in 0.3.0, by key.
+    pub(super) literal_names: BTreeMap<Vec<u8>, PathBuf>,
+    /// The values with `--literal`, for the files whose text was converted. A key with such a value does not differ.
+    pub(super) literal_values: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub(super) is_literal: bool,
+    pub(super) has_manifest: bool,
 }
 
 /// A regular file or a folder.
@@ -71,11 +77,15 @@ struct Found {
 
 impl Folder {
     pub(super) fn read(dir: &Path) -> anyhow::Result<Self> {
+        Self::read_as(dir, false)
+    }
+
+    pub(super) fn read_as(dir: &Path, is_literal: bool) -> anyhow::Result<Self> {
         if !dir.is_dir() {
             return Err(usage(format!("the directory {} does not exist", dir.display())));
         }
         let manifest = read_manifest(dir)?;
-        let mut folder = Self::default();
+        let mut folder = Self { is_literal, has_manifest: manifest.is_some(), ..Self::default() };
         check_top_names(dir, manifest.is_some())?;
         if let Some(text) = &manifest {
             folder.scope = Scope::parse(text, dir)?;
@@ -125,6 +135,24 @@ impl Folder {
             || (!self.skipped_keys.is_empty() && ends.any(|end| self.skipped_keys.contains(&key[..end])))
     }
 
+    /// Returns the stray file with the name of this key of the cluster, if it has another value. The user may have edited it to change the key.
+    pub(super) fn differing_stray(&self, key: &[u8], value: &[u8]) -> Option<LeftOut> {
+        let mut ends = (0..=key.len()).filter(|at| key.get(*at).is_none_or(|byte| *byte == b'/'));
+        let (mut path, rest) =
+            ends.find_map(|end| Some((self.literal_names.get(&key[..end])?.clone(), &key[end..])))?;
+        if self.keys.contains_key(key) || self.scope.ignores(key) {
+            return None;
+        }
+        for name in str::from_utf8(rest).ok()?.split('/').skip(1) {
+            path.push(name);
+            if name.is_empty() || name.starts_with('.') || path.is_symlink() {
+                return None;
+            }
+        }
+        let differs = path.is_file() && !read_file(&path).is_ok_and(|content| without_line_end(content) == value);
+        differs.then_some(LeftOut { path, why: "its key has another value, but only --literal writes such a file" })
+    }
+
     /// Reads the files below `dir`, whose keys begin with `prefix`. Returns the prefixes of the folders with a key in them.
     fn read_keys(&mut self, dir: &Path, prefix: &str) -> anyhow::Result<Vec<String>> {
         let entries = self.entries(dir, Some(prefix))?;
@@ -144,7 +172,12 @@ impl Folder {
                 }
             } else {
                 let content = read_file(&path).with_context(|| format!("read {}", path.display()))?;
-                self.add(format!("{prefix}{name}").into_bytes(), Value { bytes: value_of(content), flags: 0 }, &path)?;
+                let key = format!("{prefix}{name}").into_bytes();
+                let converted = as_utf8(&content).filter(|_| !self.is_literal);
+                if converted.is_some() {
+                    self.literal_values.insert(key.clone(), without_line_end(content.clone()));
+                }
+                self.add(key, Value { bytes: without_line_end(converted.unwrap_or(content)), flags: 0 }, &path)?;
             }
         }
         Ok(with_files)
@@ -164,7 +197,9 @@ impl Folder {
     /// Reads the policies or roles in `dir`, whose names have one of these endings.
     fn read_rights(&mut self, dir: &Path, kind: &'static str, endings: &[&str]) -> anyhow::Result<()> {
         for Found { path, name, is_folder } in self.entries(dir, None)? {
-            let Some(name) = endings.iter().find_map(|ending| name.strip_suffix(ending)).filter(|_| !is_folder) else {
+            let lower = name.to_ascii_lowercase();
+            let stem = endings.iter().find_map(|ending| name.get(..lower.strip_suffix(ending)?.len()));
+            let Some(name) = stem.filter(|_| !is_folder) else {
                 bail!("{}: only files like NAME{} belong here", path.display(), endings.join(" or NAME"));
             };
             let text = file::text_file(&path).with_context(|| format!("read {}", path.display()))?;
@@ -196,7 +231,9 @@ impl Folder {
             if key.as_ref().is_some_and(|key| key != MORE.as_bytes() && self.scope.ignores(key)) {
                 continue;
             }
-            if is_stray(&name) {
+            let literal_key = key.as_ref().filter(|_| !name.starts_with('.') && (kind.is_file() || kind.is_dir()));
+            if is_stray(&name) && !(self.is_literal && literal_key.is_some()) {
+                self.literal_names.extend(literal_key.map(|key| (key.clone(), path.clone())));
                 self.strays.push(path);
             } else if kind.is_file() || kind.is_dir() {
                 found.push(Found { path, name, is_folder: kind.is_dir() });
@@ -279,11 +316,18 @@ pub(super) fn read_lines(path: &Path) -> anyhow::Result<Vec<(Vec<u8>, Value)>> {
 /// Returns the value that a file stands for: its bytes, but without the end of an only line, which editors add. Text with a byte order mark
 /// becomes UTF-8 without one.
 pub(super) fn value_of(content: Vec<u8>) -> Vec<u8> {
-    let is_marked = matches!(content[..], [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+    without_line_end(as_utf8(&content).unwrap_or(content))
+}
+
+/// Converts text with a byte order mark. Returns `None` for all other content.
+fn as_utf8(content: &[u8]) -> Option<Vec<u8>> {
+    let is_marked = matches!(content, [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
     // A binary value may begin with the same bytes.
     let is_text = |text: &String| !text.contains(|c: char| c.is_control() && !c.is_ascii_whitespace());
-    let decoded = is_marked.then(|| text::decode(&content).ok()).flatten().filter(is_text);
-    let mut content = decoded.map_or(content, String::into_bytes);
+    is_marked.then(|| text::decode(content).ok()).flatten().filter(is_text).map(String::into_bytes)
+}
+
+fn without_line_end(mut content: Vec<u8>) -> Vec<u8> {
     let first_end = content.iter().position(|byte| *byte == b'\n');
     if first_end.is_some_and(|at| at + 1 == content.len()) && std::str::from_utf8(&content).is_ok() {
         content.pop();
@@ -343,7 +387,7 @@ mod tests {
     fn without_a_manifest_a_folder_owns_its_topmost_folders_with_keys() {
         let keys = ["kv/top", "kv/team/a/x", "kv/team/a/deep/y", "kv/team/b/z/w"];
         let strays = ["kv/.git/config", "kv/team/README.md", "kv/team/b/Thumbs.db", "kv/team/a/x~", "kv/team/x.orig"];
-        let of_rights = ["acl/README.md", "acl/policies/web.hcl~", "acl/policies/web.json"];
+        let of_rights = ["acl/README.md", "acl/policies/web.hcl~", "acl/policies/web.JSON"];
         let files: Vec<_> = keys.into_iter().chain(strays).chain(of_rights).map(|name| (name, "1\n")).collect();
         let read = folder_with(&files).expect("read");
         assert_eq!(read.scope.prefixes(), ["team/a/", "team/b/z/"]);

@@ -53,6 +53,9 @@ pub(crate) struct Diff {
     /// Do not print the values of keys, for example in the log of a CI job
     #[arg(long)]
     hide_values: bool,
+    /// Read kv as 0.3.0 did: files such as README and *.bak are keys, and text is not converted to UTF-8
+    #[arg(long)]
+    literal: bool,
 }
 
 /// `konsulctl apply`.
@@ -87,6 +90,9 @@ pub(crate) struct Apply {
     /// Do not print the values of keys, for example in the log of a CI job
     #[arg(long)]
     hide_values: bool,
+    /// Read kv as 0.3.0 did: files such as README and *.bak are keys, and text is not converted to UTF-8
+    #[arg(long, conflicts_with = "init")]
+    literal: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -106,28 +112,34 @@ pub(crate) async fn run_diff(diff: &Diff, context: &Context) -> anyhow::Result<E
 }
 
 async fn compare(diff: &Diff, context: &Context) -> anyhow::Result<Exit> {
-    let folder = read_folder(&diff.folder, context).await?;
-    let steps = differences(&folder, &Validator::new(context), context).await?;
+    let folder = read_folder(&diff.folder, diff.literal, context).await?;
+    let Differences { steps, left_out } = differences(&folder, &Validator::new(context), context).await?;
     let style = Style { is_applied: false, hides_values: diff.hide_values };
-    match show::steps(&steps, style, context).await.and_then(|()| show::left_out(&folder.left_out, context)) {
+    match show::steps(&steps, style, context).await.and_then(|()| show::left_out(&left_out, context)) {
         // A closed pipe does not change the exit code.
         Err(error) if error.is::<ReaderGone>() => {}
         printed => printed?,
     }
-    if !steps.is_empty() || !folder.left_out.is_empty() {
+    if !steps.is_empty() || !left_out.is_empty() {
         return Ok(Exit::Failed);
     }
     context.output.note(&format!("no difference in {}", folder.compared()));
     Ok(Exit::Done)
 }
 
+struct Differences {
+    steps: Vec<Step>,
+    left_out: Vec<LeftOut>,
+}
+
 /// Returns all differences, in the order in which they are removed. Fails if the server would refuse one of the files.
-async fn differences(folder: &Folder, validator: &Validator<'_>, context: &Context) -> anyhow::Result<Vec<Step>> {
+async fn differences(folder: &Folder, validator: &Validator<'_>, context: &Context) -> anyhow::Result<Differences> {
     let mut steps = Box::pin(rights::plan(folder, validator, context)).await?;
     validator.check_names(folder).await?;
-    steps.extend(plan::plan(folder, &cluster::read(folder, context).await?));
+    let entries = cluster::read(folder, context).await?;
+    steps.extend(plan::plan(folder, &entries));
     validator.check_values(&steps).await?;
-    Ok(steps)
+    Ok(Differences { steps, left_out: cluster::left_out(folder, &entries, context).await? })
 }
 
 /// What `apply` has shown and done so far.
@@ -139,6 +151,7 @@ struct Progress {
     /// The number of differences that stay: keys that are locked, or would only be deleted with `--prune`, and files that are left
     /// out.
     left: usize,
+    left_out: Vec<LeftOut>,
 }
 
 impl Progress {
@@ -152,7 +165,7 @@ pub(crate) async fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit
     if let Some(prefix) = &apply.init {
         return init::run(&apply.folder, prefix, &apply.ignore, context).await;
     }
-    let folder = read_folder(&apply.folder, context).await?;
+    let folder = read_folder(&apply.folder, apply.literal, context).await?;
     let validator = Validator::new(context);
     let mut progress = Progress::default();
     let mut deadline = None;
@@ -172,7 +185,7 @@ pub(crate) async fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit
             Err(error) => return Err(error),
         }
     }
-    show::left_out(&folder.left_out, context)?;
+    show::left_out(&progress.left_out, context)?;
     let Progress { made, left, .. } = progress;
     let done = serde_json::json!({ "changed": made > 0, "changes": made, "left": left });
     let same = "the cluster matches the directory";
@@ -198,10 +211,11 @@ async fn attempt(
     progress: &mut Progress,
     context: &Context,
 ) -> anyhow::Result<bool> {
-    let mut steps = differences(folder, validator, context).await?;
+    let Differences { mut steps, left_out } = differences(folder, validator, context).await?;
     let all = steps.len();
     steps.retain(|step| step.lock().is_none() && (apply.prune.is_some() || !matches!(step, Step::Delete { .. })));
-    progress.left = all - steps.len() + folder.left_out.len();
+    progress.left = all - steps.len() + left_out.len();
+    progress.left_out = left_out;
     if steps.is_empty() {
         return Ok(true);
     }
@@ -249,8 +263,8 @@ async fn attempt(
     cluster::write(steps, &mut progress.made, context).await
 }
 
-async fn read_folder(dir: &std::path::Path, context: &Context) -> anyhow::Result<Folder> {
-    let mut folder = Folder::read(dir).map_err(|error| usage(format!("{error:#}")))?;
+async fn read_folder(dir: &std::path::Path, is_literal: bool, context: &Context) -> anyhow::Result<Folder> {
+    let mut folder = Folder::read_as(dir, is_literal).map_err(|error| usage(format!("{error:#}")))?;
     if !folder.strays.is_empty() {
         let mut names: Vec<String> =
             folder.strays.iter().take(STRAYS_MAX).map(|path| path.display().to_string()).collect();

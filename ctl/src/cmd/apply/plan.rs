@@ -106,7 +106,8 @@ pub(super) fn plan(folder: &Folder, entries: &Entries) -> Vec<Step> {
     let mut steps = Vec::new();
     for (key, value) in &folder.keys {
         let before = entries.get(key);
-        if before.is_none_or(|before| before.value != value.bytes || before.flags != value.flags) {
+        let is_same = |bytes: &Vec<u8>| *bytes == value.bytes || folder.literal_values.get(key) == Some(bytes);
+        if before.is_none_or(|before| !is_same(&before.value) || before.flags != value.flags) {
             steps.push(Step::Put { key: key.clone(), before: before.cloned(), value: value.clone() });
         }
     }

@@ -31,7 +31,10 @@ pub(crate) struct Unreadable {
 impl Document {
     /// Parses a file by its extension: `json`, `toml` or `hcl`. Returns `None` for any other extension.
     pub(crate) fn parse(extension: &str, text: &str) -> Option<Result<Document, Unreadable>> {
-        let converted = match extension {
+        // A comment would otherwise continue to the end of a file whose lines end with a carriage return alone.
+        let with_line_feeds = (!text.contains('\n')).then(|| text.replace('\r', "\n"));
+        let text = with_line_feeds.as_deref().unwrap_or(text);
+        let converted = match extension.to_ascii_lowercase().as_str() {
             "json" | "toml" | "hcl" if text.trim().is_empty() => return Some(Ok(Document::default())),
             "json" => of_json(text),
             "toml" => of_toml(text),
@@ -357,8 +360,19 @@ mod tests {
     }
 
     #[test]
-    fn a_sidecar_with_default_settings_is_refused() {
-        let refused = parse("hcl", r#"service { name = "a" connect { sidecar_service {} } }"#).unwrap_err();
+    fn neither_the_case_of_the_extension_nor_the_line_ends_matter() {
+        assert_eq!(parse("JSON", JSON).unwrap(), parse("json", JSON).unwrap());
+        assert_eq!(parse("hcl", "# web\rservice {\r name = \"a\"\r}\r").unwrap().services.len(), 1);
+    }
+
+    #[test]
+    fn a_sidecar_is_left_out_unless_it_has_settings() {
+        let plain = parse("hcl", r#"service { name = "a" }"#).unwrap();
+        assert_eq!(parse("hcl", r#"service { name = "a" connect { sidecar_service {} } }"#).unwrap(), plain);
+        assert_eq!(parse("json", r#"{"service":{"name":"a","connect":{"sidecar_service":{}}}}"#).unwrap(), plain);
+        let requested = ServiceDefinition::parse(br#"{"Name":"a","Connect":{"SidecarService":{}}}"#).unwrap();
+        assert_eq!(plain.services, [requested]);
+        let refused = parse("hcl", r#"service { name = "a" connect { sidecar_service { port = 1 } } }"#).unwrap_err();
         assert_eq!(refused, "1: Connect is not supported; leave it out");
     }
 }

@@ -1,7 +1,8 @@
 //! The definition of a service, with its checks.
 
 use super::check::CheckOfService;
-use super::{CheckDefinition, Located, Wrong, invalid};
+use super::{CheckDefinition, Located, Wrong, fields, invalid};
+use crate::go_format::json::Value;
 use crate::go_format::object::{self, JsonType as _, Members, Names, Object};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -107,6 +108,13 @@ impl Object<'_> for WeightFields {
     }
 }
 
+/// Returns whether a service has `connect { sidecar_service {} }`. A sidecar with settings of its own is refused when it is read.
+fn asks_for_sidecar(service: Value<'_>) -> bool {
+    let connect = fields(service).filter(|(name, _)| Names::File.are_same("Connect", name));
+    let mut settings = connect.flat_map(|(_, value)| fields(value));
+    settings.any(|(name, value)| Names::File.are_same("SidecarService", &name) && !value.is_null())
+}
+
 const META_MAX: usize = 64;
 const META_NAME_CHARS_MAX: usize = 128;
 const META_VALUE_CHARS_MAX: usize = 512;
@@ -153,6 +161,9 @@ impl ServiceDefinition {
         let definitions = check.iter().map(|check| check.fields.0.definition(check.table)).collect::<Result<_, _>>()?;
         for Located { fields: CheckOfService(fields), table } in &check {
             fields.refuse_status(*table, "Status for checks must 'passing', 'warning', 'critical'")?;
+        }
+        if asks_for_sidecar(table) {
+            tracing::warn!(service = service.id, "the service gets no sidecar, because there is no service mesh");
         }
         Ok(service.with(definitions))
     }

@@ -130,3 +130,29 @@ fn on_two_hosts_at_once(runs: [(&Node, &Path); 2]) {
     ended(node, &format!("{}=all", line(second)), 0);
     ended(node, &format!("diff {}", second.display()), 0);
 }
+
+#[test]
+fn a_directory_of_0_3_0_changes_no_untouched_key_and_hides_no_edit() {
+    const UTF16: &[u8] = b"\xff\xfea\0b\0";
+    const STRAYS: [&str; 4] = ["README", "app/db/host.bak", "app/old.orig/url", "other/url.orig"];
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let dir = tempfile::tempdir().unwrap();
+    let place = dir.path().display();
+    for key in STRAYS.into_iter().chain(["app/db/host"]) {
+        write(dir.path(), &format!("kv/{key}"), "one\n");
+    }
+    write(dir.path(), "kv/app/windows", UTF16);
+    ended(node, &format!("apply {place} --yes --literal"), 0);
+    ended(node, &format!("diff {place}"), 0);
+
+    let before = keys(node);
+    STRAYS.iter().for_each(|key| write(dir.path(), &format!("kv/{key}"), "two\n"));
+    ended(node, &format!("diff {place}"), 1);
+    let plan = ended(node, &format!("apply {place} --yes --prune --json"), 0);
+    assert!(plan.contains(r#""left":4"#) && STRAYS.iter().all(|key| plan.contains(key)), "{plan}");
+    assert_eq!(keys(node), before);
+    ended(node, &format!("apply {place} --yes --literal"), 0);
+    assert_eq!(STRAYS.map(|key| konsulctl::done(node, &format!("kv get {key}"))), ["two"; 4]);
+    assert_eq!(ask(node, "", "GET /v1/kv/app/windows?raw", "").body, UTF16);
+}

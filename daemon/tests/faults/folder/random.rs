@@ -92,8 +92,15 @@ fn check(node: &Node, case: &Case) {
     let plan = konsulctl::done(node, &apply);
     let mut after = entries(node);
     let mut untouched = before.clone();
+    let mut has_left_out = false;
     for step in plan.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()) {
         let Some(key) = step["name"].as_str() else { continue };
+        if step["kind"] == "file" {
+            let (_, key) = key.split_once("/kv/").unwrap();
+            assert!(key.ends_with(['~', 'd']) && before.contains_key(key), "{plan}");
+            has_left_out = true;
+            continue;
+        }
         let old = untouched.remove(key);
         let new = after.remove(key);
         let is_protected = key.ends_with(['~', 'd']) && case.files.contains_key(key);
@@ -110,7 +117,7 @@ fn check(node: &Node, case: &Case) {
     }
     assert_eq!(after, untouched, "changed, but not shown in: {plan}");
     if case.prunes {
-        ended(node, &format!("diff {}", dir.path().display()), 0);
+        ended(node, &format!("diff {}", dir.path().display()), i32::from(has_left_out));
     }
 }
 
