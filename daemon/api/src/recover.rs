@@ -73,6 +73,9 @@ pub struct Survey {
     pub epoch: u32,
     /// Whether its cluster has a sealing key, and its host has none.
     pub lacks_sealing_key: bool,
+    /// The space that its disk lacks for a copy of its log.
+    #[serde(default)]
+    pub missing_bytes: u64,
     /// The other members.
     pub members: Vec<AskedMember>,
 }

@@ -1,10 +1,11 @@
 //! Mistakes with `konsulctl recover run` and `recover rejoin`. Each is refused with the next step, or ends right.
 
 use crate::support::archives::put;
+use crate::support::cluster::Disk;
 use crate::support::ctl::konsulctl as program;
 use crate::support::members::wait_audited;
 use crate::support::wait::so;
-use crate::support::{Cluster, Node, Options, ask, entered, konsulctl, wait_until};
+use crate::support::{Cluster, Node, Options, ask, entered, konsulctl, mount, skip, wait_until};
 use konsul_api::archive::ArchiveFacts;
 use konsul_api::problems::Problems;
 use rustix::process::{Pid, Signal, kill_process};
@@ -155,7 +156,7 @@ fn mistakes_in_a_take_over_are_refused_or_end_right() {
 
     on_two_hosts_at_once(n4, n5, &run);
     interrupted_at_each_step(n4, n5, &run);
-    is_refused(n4, &run, "nothing has to be recovered");
+    is_refused(n4, &run, "nothing has to be recovered\n");
     is_refused(n5, &run, "continues on n4");
     rejoins(n4, n1, n5);
     wait_for(n5, "/v1/kv/late?raw", "kept");
@@ -293,6 +294,41 @@ fn a_take_over_does_not_end_a_majority_that_has_returned_and_the_last_copy_can_t
     is_refused(n5, &on_n5, "--allow-two-clusters");
     Recover::on(n5, &format!("{on_n5} --allow-two-clusters")).ends(0, "the node leads");
     wait_for(n5, "/v1/kv/color?raw", "later");
+}
+
+#[test]
+fn the_last_copy_keeps_serving_after_a_foreign_token_and_with_a_full_disk() {
+    if let Some(why) = mount::missing() {
+        return skip(&why);
+    }
+    let cluster = entered(Options { nodes: 3, spare: 1, disk: Disk::Each(mount::small), ..Options::default() });
+    let ([n1, n2, n3], [new]) = (cluster.nodes.as_slice(), cluster.spare.as_slice()) else { panic!("four hosts") };
+    let run = format!("run --dead n2 --cluster {}", n1.status().unwrap().cluster_id);
+    put(n1, "color", "kept");
+    wait_for(n1, "/v1/kv/color?raw&stale", "kept");
+    n2.kill9();
+    n3.kill9();
+    wait_leaderless(n1);
+    is_refused(n1, &run, "start its node there");
+
+    new.start();
+    new.wait_waiting();
+    konsulctl::form(new);
+    let rejoin = format!("rejoin {}", konsulctl::done(new, "cluster generate-token"));
+    assert_eq!(Recover::on(n1, &rejoin).ends(REFUSED, "perhaps its last copy"), [Step::Stop, Step::Start]);
+    assert_eq!(new.status().unwrap().members.len(), 1);
+    wait_leaderless(n1);
+
+    let run = format!("{run} --dead n3");
+    let filler = n1.data_dir.join("filler");
+    let fill = || std::io::copy(&mut std::io::repeat(1), &mut fs::File::create(&filler).unwrap()).unwrap_err();
+    fill();
+    is_refused(n1, "run --dry-run", "Free at least");
+    is_refused(n1, &run, "Free at least");
+    wait_for(n1, "/v1/kv/color?raw&stale", "kept");
+    fs::remove_file(&filler).unwrap();
+    Recover::on(n1, &run).ends(0, "the node leads");
+    Recover::on(n1, &format!("{rejoin} --allow-lost-writes")).ends(0, "it joins another cluster");
 }
 
 /// `sides`: the leader of each side, with its value of the key `color`.

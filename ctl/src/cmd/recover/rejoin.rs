@@ -17,7 +17,7 @@ pub(crate) struct Rejoin {
     /// Read the token from this file
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// Continue although this node works or is the only voter, for example after two take-overs. Writes that only its side has are discarded
+    /// Continue although this node works, is the only voter, or belongs to another cluster. Writes that only its side has are discarded
     #[arg(long)]
     allow_lost_writes: bool,
     #[command(flatten)]
@@ -32,7 +32,7 @@ pub(super) async fn run(rejoin: Rejoin, context: &Context) -> anyhow::Result<Exi
     let token = Token::parse(&read_token(token, token_file, context)?)?.render();
     let is_running = node.if_stopped()?.is_none();
     if is_running && !allow_lost_writes {
-        check_needed(context, "--allow-lost-writes").await?;
+        check_needed(context, " (override: --allow-lost-writes)").await?;
     }
     let mut halted = service.halt(is_running, context.output)?;
     let done = match halted.attempt(|| node.rejoin(&token, allow_lost_writes)).await {

@@ -204,6 +204,7 @@ mod tests {
             node_id: id,
             epoch: 0,
             lacks_sealing_key,
+            missing_bytes: 0,
             members,
         };
         let checked = risks.check(&here, &survey).and_then(|()| risks.check_silent(&survey, |_| false));

@@ -15,7 +15,7 @@ use crate::{
 };
 use konsul_api::{
     archive::ArchivedMember,
-    recover::{RecoverPlan, StoppedNode, Survey},
+    recover::{MemberReply, RecoverPlan, StoppedNode, Survey},
 };
 use std::path::PathBuf;
 
@@ -60,11 +60,15 @@ pub(super) async fn run(run: &Run, context: &Context) -> anyhow::Result<Exit> {
     let mut earlier = None;
     if stopped.is_none() {
         if !run.risks.allow_ending_majority {
-            check_needed(context, "--allow-ending-majority").await?;
+            // The override is not named, because here it would end a cluster that works.
+            check_needed(context, "").await?;
         }
         match running::look(&run.node, context).await? {
             Some((here, survey)) => {
                 let work = run.decide(&here, || Ok(survey.clone()))?;
+                if matches!(work, Work::TakeOver(_)) {
+                    check_space(&survey)?;
+                }
                 if run.dry_run {
                     return run.show(&work, output);
                 }
@@ -91,6 +95,20 @@ pub(super) async fn run(run: &Run, context: &Context) -> anyhow::Result<Exit> {
         return halted.resume().map(|()| Exit::Done);
     }
     complete(work, &run.node, halted, context).await
+}
+
+/// Checks the space for the copy of the data, in a dry run and before the node is stopped. For a node that is stopped already, the copy is
+/// tried instead: on some file systems it takes no space.
+fn check_space(survey: &Survey) -> anyhow::Result<()> {
+    if survey.missing_bytes == 0 {
+        return Ok(());
+    }
+    Err(unmet(format!(
+        "a take-over first copies the log, and the disk of {} has no space for that; nothing was changed. Free at least \
+         {} MiB there",
+        survey.data_dir,
+        survey.missing_bytes.div_ceil(1 << 20)
+    )))
 }
 
 async fn complete(work: Work, node: &Node, mut halted: Halted<'_>, context: &Context) -> anyhow::Result<Exit> {
@@ -170,8 +188,10 @@ impl Run {
         let survey = ask()?;
         self.risks.check(here, &survey)?;
         let plan = plan::with_replies(plan, &survey.members);
-        if !self.dry_run {
-            self.check_dead(&plan)?;
+        if self.dry_run {
+            check_space(&survey)?;
+        } else {
+            self.check_dead(&plan, &survey)?;
             let is_read = |name: &str| plan.nodes.iter().any(|node| node.name == name);
             self.risks.check_silent(&survey, |name| is_read(name) || self.dead.iter().any(|dead| dead == name))?;
         }
@@ -186,7 +206,7 @@ impl Run {
     }
 
     /// Checks that the user has confirmed the loss of each lost voter.
-    fn check_dead(&self, plan: &RecoverPlan) -> anyhow::Result<()> {
+    fn check_dead(&self, plan: &RecoverPlan, survey: &Survey) -> anyhow::Result<()> {
         let survivor = &plan.survivor.name;
         let is_other =
             |name: &&String| plan.survivor.members.iter().any(|member| member.name == **name && name != &survivor);
@@ -195,7 +215,17 @@ impl Run {
                 "--dead {name}: the cluster has no other member with this name; nothing was changed"
             )));
         }
-        match plan.missing.iter().find(|name| !self.dead.contains(name)) {
+        let is_up = |name: &&String| {
+            survey.members.iter().any(|member| member.name == **name && matches!(member.reply, MemberReply::Silent(_)))
+        };
+        let mut unconfirmed = plan.missing.iter().filter(|name| !self.dead.contains(name));
+        if let Some(name) = unconfirmed.clone().find(is_up) {
+            return Err(unmet(format!(
+                "according to the plan, {name} is lost, but its host may be up: start its node there with `sudo systemctl \
+                 start konsul`. If it cannot run, make sure that it stays off, then add --dead {name}"
+            )));
+        }
+        match unconfirmed.next() {
             Some(name) => Err(unmet(format!(
                 "according to the plan, {name} is lost: make sure that it is off and stays off, then add --dead {name}"
             ))),

@@ -37,11 +37,11 @@ pub(super) struct Halted<'s> {
     output: Output,
 }
 
-/// Fails if a working member answers, which must neither stop nor be recovered. `option`: overrides this check.
-pub(super) async fn check_needed(context: &Context, option: &str) -> anyhow::Result<()> {
+/// Fails if a working member answers, which must neither stop nor be recovered. `advice`: the end of the message.
+pub(super) async fn check_needed(context: &Context, advice: &str) -> anyhow::Result<()> {
     match health(&context.client, "/health/ready").await {
         Ok(health) if health.ok => Err(unmet(format!(
-            "the node that answers is a working member of its cluster: nothing has to be recovered (override: {option})"
+            "the node that answers is a working member of its cluster: nothing has to be recovered{advice}"
         ))),
         Ok(_) | Err(_) => Ok(()),
     }

@@ -1,6 +1,7 @@
 //! Inspects the data of a stopped node, and makes it the only voter of its cluster.
 
 use super::owner::work_as_owner;
+use super::safety_copy::back_up;
 use super::{
     DAMAGED, FAILED, Found, PRECONDITION, epoch_after, failed, look, open_storage, rejoin, rename, restore, survey,
     tell,
@@ -9,15 +10,12 @@ use crate::backup;
 use crate::clock::Clock;
 use crate::cluster::take_over::{Fork, FormerMember, TakeOver};
 use crate::config::{Args, Config, Loaded, OfflineData};
-use crate::durable;
 use crate::raft_types::{LogId, NodeInfo};
 use crate::storage::{self, Identity, OfflineNode};
 use crate::telemetry::chain;
 use konsul_api::epoch::recoveries;
 use konsul_api::recover::{LogPosition, RecoverAnswer, StoppedNode};
-use std::fs::{self, File};
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
 pub(super) fn run(work: &OfflineData, args: &Args) -> ExitCode {
@@ -133,65 +131,6 @@ fn take_over(dir: &Path, fork: Fork, former: Vec<FormerMember>) -> Found<TakeOve
         return Ok(interrupted);
     }
     Ok(TakeOver { epoch: epoch_after(fork.epoch)?, time_ms: Clock::start().wall().as_millis(), fork, former })
-}
-
-/// Copies the data into a subdirectory and flushes it, before anything changes. `number`: counts the recoveries, including this one.
-fn back_up(dir: &Path, number: u32) -> Found<PathBuf> {
-    // An interrupted recovery has left its copy. The node may have run since, so that one is neither used nor replaced.
-    let mut to = dir.join(format!("before-recovery-e{number}"));
-    let mut attempt = 1;
-    while to.exists() {
-        attempt += 1;
-        to = dir.join(format!("before-recovery-e{number}-{attempt}"));
-    }
-    // An interrupted copy must not look like a complete one.
-    let part = to.with_extension("part");
-    let clear = || if part.exists() { fs::remove_dir_all(&part) } else { Ok(()) };
-    // Snapshots never change, so a link to them is enough. Some file systems have none.
-    let link = |from: &Path, to: &Path| fs::hard_link(from, to).or_else(|_| copy_file(from, to));
-    let copied = clear()
-        .and_then(|()| copy(&dir.join("raft"), &part.join("raft"), &copy_log))
-        .and_then(|()| copy(&dir.join("snap"), &part.join("snap"), &link))
-        .and_then(|()| durable::rename(&part, &to).map_err(io::Error::other));
-    match copied {
-        Ok(()) => Ok(to),
-        Err(error) => {
-            // The copy may have filled the disk.
-            let left = if clear().is_ok() { "" } else { ", and an incomplete copy could not be removed" };
-            Err((FAILED, format!("copy the data to {}: {error}{left}; nothing was changed", to.display())))
-        }
-    }
-}
-
-/// Copies a file of the log, unless its entries are purged. The node writes to files of the log again, which would also change a link.
-fn copy_log(from: &Path, to: &Path) -> io::Result<()> {
-    if from.extension().is_some_and(|extension| extension == "old") {
-        return Ok(());
-    }
-    copy_file(from, to)
-}
-
-fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
-    fs::copy(from, to)?;
-    File::open(to)?.sync_all()
-}
-
-/// `one`: copies a file.
-fn copy(from: &Path, to: &Path, one: &dyn Fn(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
-    durable::create_dir_all(to).map_err(io::Error::other)?;
-    if !from.exists() {
-        return Ok(());
-    }
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
-        let (kind, place) = (entry.file_type()?, to.join(entry.file_name()));
-        if kind.is_dir() {
-            copy(&entry.path(), &place, one)?;
-        } else if kind.is_file() {
-            one(&entry.path(), &place)?;
-        }
-    }
-    durable::sync_dir(to).map_err(io::Error::other)
 }
 
 /// Makes the node the only voter. `identity` has the new epoch.

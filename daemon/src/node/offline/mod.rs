@@ -12,6 +12,7 @@ mod owner;
 mod rejoin;
 mod rename;
 mod restore;
+mod safety_copy;
 mod survey;
 mod units;
 

@@ -16,14 +16,19 @@ use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::node::build;
 use crate::node::rejoin::{self, admission_dir, keep_token};
+use crate::peer;
 use crate::storage::{self, OfflineNode};
 use crate::telemetry::chain;
+use futures_util::future::join_all;
 use konsul_api::recover::RejoinAnswer;
 use std::io;
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs as _};
 use std::path::Path;
+use std::time::Duration;
 
 const WHY: &str = "an operator lets this node join again";
+/// A token may also name lost hosts, which must not delay the join for long.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn refused(why: &str) -> (u8, String) {
     (PRECONDITION, format!("{why}; nothing was changed"))
@@ -65,7 +70,17 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> Found<RejoinAns
     let _port = port.map_err(|error| {
         refused(&format!("listen on {listen}: {error}; run `systemctl stop konsul.service 'konsul-*.socket'` first"))
     })?;
+    let required = storage::member_identity(dir).map(|own| own.cluster_id).filter(|_| !allow_lost_writes);
+    if let Some(own) = required {
+        check_cluster(own, &clusters_of_contacts(&token, listen)?)?;
+    }
     let entry = ask_for_admission(&config, &Newcomer { listen, data_dir: admission_dir(dir), ..me }, &token)?;
+    // Discovery may have found a host that the token does not name.
+    if let Some(own) = required {
+        check_cluster(own, &[entry.identity.cluster_id]).map_err(|(code, why)| {
+            (code, format!("{why} here. In that cluster, run `sudo konsulctl cluster remove {}`", config.node.name))
+        })?;
+    }
     let discarded = match &left {
         Some(left) => discarded::keep(&config, left, &entry.identity, entry.fork),
         None => discarded::listed_earlier(dir),
@@ -76,6 +91,25 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> Found<RejoinAns
         .and_then(|()| storage::return_from_behind(dir));
     written.map_err(|error| (FAILED, chain(&error)))?;
     Ok(RejoinAnswer { name: config.node.name.clone(), data_dir: dir.display().to_string(), discarded })
+}
+
+/// Returns the clusters in the certificates of the hosts that the token names. Asking them uses no token and adds no member. The CA in the
+/// token would not decide it, because a cluster may have replaced its CA while this node was away.
+fn clusters_of_contacts(token: &Token, listen: SocketAddr) -> Found<Vec<[u8; 16]>> {
+    let others = token.contacts().iter().filter(|contact| !is_own(contact, listen));
+    let shown = network_runtime()?.block_on(join_all(others.map(|contact| peer::who(contact, HANDSHAKE_TIMEOUT))));
+    Ok(shown.into_iter().filter_map(|shown| Some(shown.ok()??.member?.cluster_id)).collect())
+}
+
+/// Refuses a token that leads only to other clusters than that of this node.
+fn check_cluster(own: [u8; 16], found: &[[u8; 16]]) -> Found<()> {
+    let Some(other) = found.first().filter(|_| !found.contains(&own)) else { return Ok(()) };
+    Err(refused(&format!(
+        "the token is of cluster {}, but this node has the data of cluster {}, perhaps its last copy: to continue with \
+         this data, run `sudo konsulctl recover run --dry-run` (override: --allow-lost-writes)",
+        uuid::Uuid::from_bytes(*other),
+        uuid::Uuid::from_bytes(own)
+    )))
 }
 
 /// Returns whether the cluster would end with this node. A node that another host or an earlier run has given up does not count.

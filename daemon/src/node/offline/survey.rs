@@ -1,7 +1,7 @@
 //! Asks the other members before a recovery, in the name of this node, whether it runs or not.
 
 use super::owner::work_as_owner;
-use super::{FAILED, Found, PRECONDITION, failed, network_runtime};
+use super::{FAILED, Found, PRECONDITION, failed, network_runtime, safety_copy};
 use crate::cluster::entry::sealing_keys;
 use crate::cluster::identity::IdentityFiles;
 use crate::cluster::take_over::{FormerMember, TakeOver};
@@ -60,7 +60,10 @@ pub(super) fn survey(config: Config) -> Found<Survey> {
     });
     let members = runtime.block_on(join_all(asked));
     let cluster_id = uuid::Uuid::from_bytes(cluster_id).to_string();
-    Ok(Survey { data_dir: dir.display().to_string(), cluster_id, node_id, epoch, lacks_sealing_key, members })
+    let missing_bytes =
+        safety_copy::missing_bytes(&dir).map_err(|error| failed("measure the log".to_owned(), &error))?;
+    let data_dir = dir.display().to_string();
+    Ok(Survey { data_dir, cluster_id, node_id, epoch, lacks_sealing_key, missing_bytes, members })
 }
 
 /// Returns the take-over that has made this node the only member, unless the node has run since.

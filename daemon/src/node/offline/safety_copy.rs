@@ -1,0 +1,100 @@
+//! The copy of a node's data that a recovery makes before it changes anything.
+
+use super::{Found, PRECONDITION};
+use crate::durable;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+/// The unit in which the kernel reports the space of a file.
+const BLOCK_BYTES: u64 = 512;
+
+/// Returns the space that the disk of this data directory lacks for the copy.
+pub(super) fn missing_bytes(dir: &Path) -> io::Result<u64> {
+    let disk = rustix::fs::statvfs(dir)?;
+    // Some file systems do not report their size.
+    let free = if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) };
+    Ok(log_bytes(&dir.join("raft"))?.saturating_sub(free))
+}
+
+fn log_bytes(path: &Path) -> io::Result<u64> {
+    match fs::metadata(path) {
+        Ok(found) if found.is_dir() => fs::read_dir(path)?.map(|entry| log_bytes(&entry?.path())).sum(),
+        Ok(found) => Ok(if is_purged(path) { 0 } else { found.len().min(found.blocks() * BLOCK_BYTES) }),
+        // A running node renames the files of its log.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+        Err(error) => Err(error),
+    }
+}
+
+fn is_purged(file: &Path) -> bool {
+    file.extension().is_some_and(|extension| extension == "old")
+}
+
+/// Copies the data into a subdirectory and flushes it, before anything changes. `number`: counts the recoveries, including this one.
+pub(super) fn back_up(dir: &Path, number: u32) -> Found<PathBuf> {
+    // An interrupted recovery has left its copy. The node may have run since, so that one is neither used nor replaced.
+    let mut to = dir.join(format!("before-recovery-e{number}"));
+    let mut attempt = 1;
+    while to.exists() {
+        attempt += 1;
+        to = dir.join(format!("before-recovery-e{number}-{attempt}"));
+    }
+    // An interrupted copy must not look like a complete one.
+    let part = to.with_extension("part");
+    let clear = || if part.exists() { fs::remove_dir_all(&part) } else { Ok(()) };
+    // Snapshots never change, so a link to them is enough. Some file systems have none.
+    let link = |from: &Path, to: &Path| fs::hard_link(from, to).or_else(|_| copy_file(from, to));
+    let copied = clear()
+        .and_then(|()| copy(&dir.join("raft"), &part.join("raft"), &copy_log))
+        .and_then(|()| copy(&dir.join("snap"), &part.join("snap"), &link))
+        .and_then(|()| durable::rename(&part, &to).map_err(io::Error::other));
+    match copied {
+        Ok(()) => Ok(to),
+        Err(error) => {
+            // The copy may have filled the disk.
+            let left = if clear().is_ok() { "" } else { ", and an incomplete copy could not be removed" };
+            let advice = match missing_bytes(dir) {
+                Ok(bytes @ 1..) => format!(". Free at least {} MiB there", bytes.div_ceil(1 << 20)),
+                Ok(0) | Err(_) => String::new(),
+            };
+            // With this code, `konsulctl recover run` starts the node again.
+            Err((
+                PRECONDITION,
+                format!("copy the data to {}: {error}{left}; nothing was changed{advice}", to.display()),
+            ))
+        }
+    }
+}
+
+/// Copies a file of the log, unless its entries are purged. The node writes to files of the log again, which would also change a link.
+fn copy_log(from: &Path, to: &Path) -> io::Result<()> {
+    if is_purged(from) {
+        return Ok(());
+    }
+    copy_file(from, to)
+}
+
+fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
+    fs::copy(from, to)?;
+    File::open(to)?.sync_all()
+}
+
+/// `one`: copies a file.
+fn copy(from: &Path, to: &Path, one: &dyn Fn(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
+    durable::create_dir_all(to).map_err(io::Error::other)?;
+    if !from.exists() {
+        return Ok(());
+    }
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let (kind, place) = (entry.file_type()?, to.join(entry.file_name()));
+        if kind.is_dir() {
+            copy(&entry.path(), &place, one)?;
+        } else if kind.is_file() {
+            one(&entry.path(), &place)?;
+        }
+    }
+    durable::sync_dir(to).map_err(io::Error::other)
+}
