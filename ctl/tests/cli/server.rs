@@ -384,6 +384,7 @@ fn archive(state: &State) -> Answer {
         until: String::new(),
         made_by: "n1".to_owned(),
         version: "0.1.0".to_owned(),
+        datacenter: None,
         members: Vec::new(),
         keys: 1,
         records: 1,

@@ -39,6 +39,9 @@ pub struct ArchiveFacts {
     pub made_by: String,
     /// The version of the program that made the archive.
     pub version: String,
+    /// The name of the datacenter; `None`: the archive is of a version before 0.5.0, which did not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub datacenter: Option<String>,
     /// The members of the cluster at that index.
     pub members: Vec<ArchivedMember>,
     /// The number of keys.
@@ -351,6 +354,9 @@ pub struct OfflineRestoreAnswer {
     /// The number of access tokens that are valid again, including tokens that were deleted after the archive was made.
     #[serde(default)]
     pub tokens: u64,
+    /// The name of the datacenter that the node uses.
+    #[serde(default)]
+    pub datacenter: String,
 }
 
 /// `PUT /v1/cluster/archive`.
@@ -386,4 +392,30 @@ pub struct RestoreAnswer {
     /// The number of access tokens in the archive that were not restored, because this cluster has its own access control.
     #[serde(default)]
     pub tokens_left_out: u64,
+    /// The name of the datacenter of this cluster, which a restore does not change. Versions before 0.5.0 leave it empty.
+    #[serde(default)]
+    pub datacenter: String,
+    /// The policies, roles and tokens of the archive that are missing or different in this cluster, and stay so.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub acl_not_restored: Vec<AclDifference>,
+}
+
+/// A policy, role or token of an archive that the cluster does not have in this form.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AclDifference {
+    /// `policy:NAME`, `role:NAME` or `token:ACCESSOR`.
+    pub object: String,
+    /// Its description in the archive.
+    pub description: String,
+    /// Whether the cluster lacks it. Otherwise it was changed.
+    pub missing: bool,
+}
+
+/// `PUT /v1/cluster/archive/acl`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AclRestoreAnswer {
+    /// Whether the client requested a dry run, which changes nothing.
+    pub dry_run: bool,
+    /// The requested objects, without those that the cluster had in this form already.
+    pub restored: Vec<AclDifference>,
 }

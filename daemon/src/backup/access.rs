@@ -53,10 +53,11 @@ fn has_begun(view: &View) -> Result<bool, StateError> {
 }
 
 /// An encoded change, which no longer borrows from a view.
-struct Change(Vec<u8>);
+#[derive(Debug)]
+pub(super) struct Change(Vec<u8>);
 
 impl Change {
-    fn of(proposal: &impl Proposal) -> Change {
+    pub(super) fn of(proposal: &impl Proposal) -> Change {
         let mut command = Vec::new();
         proposal.encode(&mut command);
         Change(command)
@@ -124,15 +125,20 @@ fn steps(archive: &View) -> Result<[Vec<Change>; 3], StateError> {
 pub async fn bring_back_access(consensus: &Consensus, archive: &Store) -> Result<(), RestoreError> {
     let steps = archive.view().and_then(|view| steps(&view));
     for changes in steps.map_err(|error| RestoreError::Source { why: chain(&error) })? {
-        let written = stream::iter(changes).map(|change| async move { consensus.propose(&change).await.map(drop) });
-        let written: Result<(), ProposeError> = written.buffer_unordered(ROWS_AT_ONCE).try_collect().await;
-        written.map_err(|error| match error {
-            ProposeError::NotApplied(NotApplied::Refused(why)) => {
-                RestoreError::Refused { why: format!("restore the access control of the archive: {why}") }
-            }
-            source => RestoreError::Propose { source },
-        })?;
+        write(consensus, changes).await?;
     }
     tracing::info!("the access control of the archive was restored");
     Ok(())
+}
+
+/// Makes changes that do not depend on each other.
+pub(super) async fn write(consensus: &Consensus, changes: Vec<Change>) -> Result<(), RestoreError> {
+    let written = stream::iter(changes).map(|change| async move { consensus.propose(&change).await.map(drop) });
+    let written: Result<(), ProposeError> = written.buffer_unordered(ROWS_AT_ONCE).try_collect().await;
+    written.map_err(|error| match error {
+        ProposeError::NotApplied(NotApplied::Refused(why)) => {
+            RestoreError::Refused { why: format!("restore the access control of the archive: {why}") }
+        }
+        source => RestoreError::Propose { source },
+    })
 }

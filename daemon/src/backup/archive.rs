@@ -5,6 +5,7 @@
 //! program can distinguish a damaged archive from one that a newer version wrote.
 
 use super::header::{Header, members, nowhere};
+use super::trailer;
 use crate::storage::position_of;
 use crate::storage::records::{Hashing, RecordReader, RecordWriter};
 use crate::storage::{Scratch, ScratchError};
@@ -104,6 +105,7 @@ pub struct Maker {
     pub cluster_id: [u8; 16],
     pub epoch: u32,
     pub node: String,
+    pub datacenter: Option<String>,
     pub now_ms: u64,
 }
 
@@ -118,6 +120,7 @@ pub struct Made {
     pub sha256: [u8; SUM_BYTES],
     /// The times at which the last command in the archive was accepted; zeros if the archive has none.
     pub until: Times,
+    pub datacenter: Option<String>,
     /// The content file, positioned at its beginning.
     pub content: File,
 }
@@ -136,6 +139,9 @@ pub fn make(view: &View, maker: Maker, content: File) -> Result<Made, MakeError>
         Ok::<(), MakeError>(())
     })?;
     stream.finish()?;
+    if let Some(name) = &maker.datacenter {
+        out.write_all(&trailer::encode(name)?)?;
+    }
     out.flush()?;
     let (out, content_sha256, content_bytes) = out.into_parts();
     let mut content = out.into_inner().map_err(io::IntoInnerError::into_error)?;
@@ -160,7 +166,7 @@ pub fn make(view: &View, maker: Maker, content: File) -> Result<Made, MakeError>
     whole.write_all(&head)?;
     let (_, sha256, _) = sums(&mut content, whole)?;
     content.seek(SeekFrom::Start(0))?;
-    Ok(Made { header, head, id, sha256, until: view.times()?, content })
+    Ok(Made { header, head, id, sha256, until: view.times()?, datacenter: maker.datacenter, content })
 }
 
 /// Returns the bytes that precede the content, and their hash.
@@ -189,6 +195,8 @@ pub struct Archive {
     pub sha256: [u8; SUM_BYTES],
     /// The times at which the last command in the archive was accepted; zeros if the archive has none.
     pub until: Times,
+    /// `None`: a version before 0.5.0 made the archive.
+    pub datacenter: Option<String>,
     file: File,
     content_at: u64,
 }
@@ -248,7 +256,8 @@ impl Archive {
             return Err(damaged("its content does not match its SHA-256".to_owned()));
         }
         let until = until(&file, content_at).unwrap_or_default();
-        Ok(Archive { header, id, sha256, until, file, content_at })
+        let datacenter = trailer::read(&file, len).map_err(read)?;
+        Ok(Archive { header, id, sha256, until, datacenter, file, content_at })
     }
 
     /// Returns the length of the whole archive.

@@ -7,13 +7,15 @@ use konsul_api::time::rfc3339;
 
 impl Archive {
     pub fn facts(&self) -> ArchiveFacts {
-        facts(&self.header, &self.id, &self.sha256, self.bytes(), self.until.wall_ms)
+        let facts = facts(&self.header, &self.id, &self.sha256, self.bytes(), self.until.wall_ms);
+        ArchiveFacts { datacenter: self.datacenter.clone(), ..facts }
     }
 }
 
 impl Made {
     pub fn facts(&self) -> ArchiveFacts {
-        facts(&self.header, &self.id, &self.sha256, self.bytes(), self.until.wall_ms)
+        let facts = facts(&self.header, &self.id, &self.sha256, self.bytes(), self.until.wall_ms);
+        ArchiveFacts { datacenter: self.datacenter.clone(), ..facts }
     }
 }
 
@@ -30,6 +32,7 @@ fn facts(header: &Header, id: &[u8; 32], sha256: &[u8; 32], bytes: u64, until_ms
         until: if until_ms == 0 { String::new() } else { rfc3339(until_ms) },
         made_by: header.made_by.clone(),
         version: header.version.clone(),
+        datacenter: None,
         members: header.members.clone(),
         keys: header.keys,
         records: header.records,

@@ -8,6 +8,7 @@
 //! archive.
 
 mod access;
+mod acl_objects;
 mod archive;
 mod carry_forward;
 mod chain;
@@ -24,8 +25,10 @@ mod restore;
 mod segment;
 mod servers;
 mod status;
+mod trailer;
 
 pub use access::{AccessPlan, bring_back_access};
+pub use acl_objects::{AclSelection, SelectError, acl_differences};
 pub use archive::{Archive, ArchiveError, ArchiveFault, FORMAT, Made, MakeError, Maker, Restored, make};
 pub use carry_forward::{ForwardError, Forwarded, carry_forward};
 pub use chain::{Break, Chain, ChainError};

@@ -91,6 +91,7 @@ pub fn archive_of(restored: &Restored, base: &Archive, reached: Reached, content
         cluster_id: base.header.cluster_id,
         epoch: base.header.epoch,
         node: base.header.made_by.clone(),
+        datacenter: base.datacenter.clone(),
         now_ms: if reached.time_ms == 0 { base.header.created_ms } else { reached.time_ms },
     };
     Ok(make(&restored.store().view()?, maker, content)?)

@@ -3,13 +3,15 @@
 use crate::support::agents::{join, token_of, wait_status};
 use crate::support::archives::put;
 use crate::support::ctl::konsulctl as program;
-use crate::support::{Cluster, Node, Options, entered, konsulctl};
-use serde_json::Value;
+use crate::support::{Cluster, Node, Options, ask, entered, konsulctl};
+use serde_json::{Value, json};
+use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
 
 const REFUSED: i32 = 3;
 const PARTIAL: i32 = 7;
+const READ_ALL: &str = r#"key_prefix "" { policy = "read" }"#;
 
 /// Checks the exit code and the output of a command.
 #[track_caller]
@@ -114,4 +116,147 @@ fn on_two_hosts_at_once(cluster: &Cluster, archives: [(&str, &str); 2]) {
     }
     assert!(restored.contains(&color(&cluster.nodes[0])), "{restored:?}");
     cluster.assert_digests_equal();
+}
+
+/// Creates a policy, and a token with it. Returns the accessor and the secret.
+fn token_with(node: &Node, root: &str, policy: &Value) -> [String; 2] {
+    assert_eq!(ask(node, root, "PUT /v1/acl/policy", &policy.to_string()).status, 200);
+    let body = json!({ "Policies": [{ "Name": policy["Name"] }] });
+    let token: Value = ask(node, root, "PUT /v1/acl/token", &body.to_string()).json();
+    ["AccessorID", "SecretID"].map(|name| token[name].as_str().unwrap().to_owned())
+}
+
+#[test]
+fn a_restore_names_deleted_policies_and_tokens_and_brings_back_only_the_chosen_ones() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    paint(node, "red");
+    let root = konsulctl::done(node, "acl enable");
+    let [accessor, secret] = token_with(node, &root, &json!({ "Name": "app", "Rules": READ_ALL }));
+    let [revoked, revoked_secret] = token_with(node, &root, &json!({ "Name": "old", "Rules": READ_ALL }));
+    let role: Value = ask(node, &root, "PUT /v1/acl/role", r#"{"Name":"team"}"#).json();
+    let file = cluster.dir.join("a.kbs").display().to_string();
+    konsulctl::done(node, &format!("snapshot save {file}"));
+    let changed = format!("PUT /v1/acl/role/{}", role["ID"].as_str().unwrap());
+    assert_eq!(ask(node, &root, &changed, r#"{"Name":"team","Description":"new"}"#).status, 200);
+    for line in ["kv put a blue", "acl policy delete app", "acl policy delete old"] {
+        konsulctl::done(node, line);
+    }
+    for token in [&accessor, &revoked] {
+        konsulctl::done(node, &format!("acl token delete {token}"));
+    }
+    token_with(node, &root, &json!({ "Name": "old", "Rules": "" }));
+
+    let plan = konsulctl::done(node, &format!("snapshot restore {file} --dry-run"));
+    for words in ["Newest write: ", "now: policies", "policy:app (deleted)", "role:team (changed)", accessor.as_str()] {
+        assert!(plan.contains(words), "{plan}");
+    }
+    let only = format!("snapshot restore {file} --only token:{accessor} --only policy:app --only role:team");
+    ends(node, &only, 2, "use --yes");
+    ends(node, &format!("{only} --dry-run"), 0, "Would restore these");
+    ends(node, &format!("{only} --only app --yes"), REFUSED, "the archive has no app");
+    ends(node, &format!("{only} --only policy:old --yes"), REFUSED, "rename or delete that one");
+    ends(node, &format!("--server http://{} --token {root} {only} --yes", node.http), 1, "only administrators");
+    assert_eq!(ask(node, &secret, "GET /v1/kv/a?raw", "").status, 403);
+    ends(node, &format!("{only} --yes"), 0, "Restored these");
+    assert_eq!(ask(node, &secret, "GET /v1/kv/a?raw", "").text(), "blue");
+    assert_eq!(ask(node, &revoked_secret, "GET /v1/acl/token/self", "").status, 403);
+    ends(node, &format!("{only} --yes"), 0, "nothing was changed");
+}
+
+#[test]
+fn a_new_cluster_gets_neither_its_own_empty_backup_nor_another_datacenter_silently() {
+    const NAME: &str = "datacenter = \"fra1\"\n";
+    let first = Cluster::with(Options { nodes: 1, http: NAME, ..Options::default() });
+    let lost = &first.nodes[0];
+    let place = first.dir.join("backups").display().to_string();
+    let without_acl = save(lost, &place, "red");
+    let root = konsulctl::done(lost, "acl enable");
+    let [_, secret] = token_with(lost, &root, &json!({ "Name": "app", "Rules": READ_ALL, "Datacenters": ["fra1"] }));
+    konsulctl::done(lost, &format!("snapshot follow --to {place} --once"));
+    ends(lost, &format!("snapshot inspect {without_acl}"), 0, "fra1");
+    lost.kill9();
+
+    let second = Cluster::start(1);
+    let new = &second.nodes[0];
+    konsulctl::done(new, &format!("snapshot save --to {place}"));
+    ends(new, &format!("snapshot restore {place} --yes"), REFUSED, "--allow-cluster-change");
+    ends(new, &format!("snapshot rollback --from {place} --dry-run"), REFUSED, "--allow-cluster-change");
+    ends(new, &format!("snapshot restore {without_acl} --allow-cluster-change --yes"), 0, "was fra1, and is dc1");
+    let restore = format!("snapshot restore {place} --allow-cluster-change --yes");
+    ends(new, &restore, REFUSED, NAME.trim_end());
+    ends(new, &format!("{restore} --allow-datacenter-change --dry-run"), 0, "was fra1, and is dc1");
+    new.terminate();
+    new.replace_in_config("[http]\n", &format!("[http]\n{NAME}"));
+    new.start();
+    second.wait_healthy();
+    konsulctl::done(new, &restore);
+    assert_eq!(ask(new, &secret, "GET /v1/kv/a?raw&dc=fra1", "").text(), "red");
+
+    // An empty host takes the name from the archive.
+    lost.wipe();
+    lost.replace_in_config(NAME, "");
+    konsulctl::done(lost, &format!("snapshot restore {without_acl} --empty-host --config {}", lost.config.display()));
+    lost.start();
+    first.wait_healthy();
+    assert_eq!(ask(lost, "", "GET /v1/kv/a?raw&dc=fra1", "").text(), "red");
+}
+
+#[test]
+fn after_a_damaged_newest_archive_the_named_command_restores_the_newest_state() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let place = cluster.dir.join("backups").display().to_string();
+    let archive_log = || konsulctl::done(node, &format!("snapshot follow --to {place} --once"));
+    save(node, &place, "red");
+    paint(node, "green");
+    archive_log();
+    let newest = save(node, &place, "blue");
+    paint(node, "last");
+    archive_log();
+    fs::write(newest, "").unwrap();
+    for line in [format!("snapshot restore {place} --yes"), format!("snapshot rollback --from {place} --dry-run")] {
+        paint(node, "now");
+        let output = konsulctl::run(node, &line);
+        let why = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(4), "{why}");
+        let (_, named) = why.split_once("run `konsulctl ").expect(&why);
+        konsulctl::done(node, &format!("{} --yes", named.split('`').next().unwrap()));
+        assert_eq!(color(node), "last");
+    }
+}
+
+#[test]
+fn a_rollback_that_lacks_its_identity_can_be_corrected() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let [place, key] = ["backups", "key"].map(|name| cluster.dir.join(name).display().to_string());
+    let pair = String::from_utf8(Command::new("age-keygen").output().unwrap().stdout).unwrap();
+    let recipient = pair.split_whitespace().find(|word| word.starts_with("age1")).unwrap();
+    save(node, &format!("{place} --recipient {recipient}"), "red");
+    paint(node, "now");
+    let rollback = format!("snapshot rollback --cluster {} --from {place}", node.status().unwrap().cluster_id);
+    ends(node, &rollback, REFUSED, "use --identity");
+    fs::write(&key, recipient).unwrap();
+    ends(node, &format!("{rollback} --identity {key}"), REFUSED, "no valid private key");
+    fs::write(&key, pair.replace('\n', "  \r\n ")).unwrap();
+    konsulctl::done(node, &format!("{rollback} --identity {key}"));
+    assert_eq!(color(node), "red");
+}
+
+#[test]
+fn of_discarded_writes_only_plain_values_can_be_imported() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let file = cluster.dir.join("discarded-writes-e0.jsonl");
+    let import = format!("kv import {}", file.display());
+    let write = |op: &str| fs::write(&file, json!({ "op": op, "key": "a", "value": "eA==" }).to_string()).unwrap();
+    for op in ["cas", "delete", "delete-cas", "delete-tree", "lock", "unlock"] {
+        write(op);
+        ends(node, &import, 1, &format!("discarded `{op}` request"));
+    }
+    assert_eq!(ask(node, "", "GET /v1/kv/a", "").status, 404);
+    write("set");
+    konsulctl::done(node, &import);
+    assert_eq!(konsulctl::done(node, "kv get a"), "x");
 }

@@ -98,7 +98,7 @@ fn request(route: &Route, asked: RedirectRequest, kept: &StoredData, leader: &st
         (Method::Put | Method::Post, "/v1/batch") => Some(BATCH.into()),
         (Method::Put, "/v1/snapshot") => Some(kept.snapshot.clone()),
         (Method::Put, "/v1/cluster/backup") => Some(br#"{"kind":"saved","index":7,"bytes":9}"#.to_vec()),
-        (Method::Put, "/v1/cluster/archive") => Some(kept.archive.clone()),
+        (Method::Put, "/v1/cluster/archive" | "/v1/cluster/archive/acl") => Some(kept.archive.clone()),
         // Leadership is transferred to the current leader, so that nothing changes while routes are compared.
         (Method::Put | Method::Post, "/v1/cluster/transfer-leadership") => {
             Some(format!("{{\"to\":\"{leader}\"}}").into())

@@ -20,6 +20,9 @@ pub(crate) struct Entry<'a> {
     pub(crate) value: Option<Cow<'a, str>>,
     #[serde(alias = "Flags", alias = "FLAGS", default)]
     pub(crate) flags: u64,
+    /// The operation, in the list of writes that `recover rejoin` has discarded.
+    #[serde(default, skip_serializing)]
+    op: Option<serde_json::Value>,
 }
 
 /// The reason why an entry has no usable key.
@@ -29,6 +32,8 @@ pub(crate) enum NameError {
     Missing,
     #[error("`key_base64` is not base64")]
     Base64(#[source] base64::DecodeError),
+    #[error("it is a discarded `{0}` request, not a value; repeat it by hand, and keep only the lines with `set`")]
+    Operation(String),
 }
 
 impl<'a> Entry<'a> {
@@ -36,7 +41,7 @@ impl<'a> Entry<'a> {
     pub(crate) fn of(key: &'a [u8], value: &'a str, flags: u64) -> Self {
         let text = std::str::from_utf8(key).ok();
         let key_base64 = if text.is_some() { None } else { Some(Cow::Owned(STANDARD.encode(key))) };
-        Self { key: text.map(Cow::Borrowed), key_base64, value: Some(Cow::Borrowed(value)), flags }
+        Self { key: text.map(Cow::Borrowed), key_base64, value: Some(Cow::Borrowed(value)), flags, op: None }
     }
 
     pub(crate) fn bytes(&self) -> Result<Vec<u8>, base64::DecodeError> {
@@ -47,6 +52,11 @@ impl<'a> Entry<'a> {
 
     /// Returns the exact bytes of the key.
     pub(crate) fn name(&self) -> Result<Cow<'_, [u8]>, NameError> {
+        if let Some(op @ ("cas" | "delete" | "delete-cas" | "delete-tree" | "lock" | "unlock")) =
+            self.op.as_ref().and_then(serde_json::Value::as_str)
+        {
+            return Err(NameError::Operation(op.to_owned()));
+        }
         match (&self.key_base64, &self.key) {
             (Some(text), _) => STANDARD.decode(text.as_bytes()).map(Cow::Owned).map_err(NameError::Base64),
             (None, Some(key)) => Ok(Cow::Borrowed(key.as_bytes())),

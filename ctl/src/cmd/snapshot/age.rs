@@ -85,7 +85,7 @@ fn ended(mut child: Child) -> anyhow::Result<(bool, String)> {
     Ok((status.success(), first))
 }
 
-/// A key file that `age` reads. `age` supports neither byte order marks nor UTF-16, so the text is converted if necessary.
+/// A key file that `age` reads. `age` supports no byte order marks, UTF-16 or spaces around a key, so the text is converted if necessary.
 struct KeyFile {
     path: PathBuf,
     /// The converted text. It is only in memory, because it may be secret, and exists as long as this value.
@@ -99,6 +99,9 @@ impl KeyFile {
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).with_context(read)?;
         let text = text::to_utf8(&bytes).with_context(read)?;
+        // An identity that is itself encrypted is binary.
+        let lines = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+        let text = if text.starts_with(HEAD) { text.to_vec() } else { lines.collect::<Vec<_>>().join(&b'\n') };
         // The content of a pipe has already been consumed, so `age` cannot read it again.
         if text == bytes && file.metadata().with_context(read)?.is_file() {
             return Ok(Self { path: path.to_owned(), _decoded: None });
@@ -332,6 +335,9 @@ impl Readable {
         command.stdin(fs::File::open(self.path()).with_context(read)?).stdout(plain.handle()?).stderr(Stdio::piped());
         match ended(spawn(&mut command)?)? {
             (true, _) => Ok(Self { name: self.name, place: BackingFile::Scratch(plain) }),
+            (false, said) if said.contains(&format!("reading \"{}\"", identity.path.display())) => {
+                Err(unmet(format!("the file of --identity has no valid private key: {said}")))
+            }
             (false, said) => {
                 let text = format!(
                     "{} cannot be decrypted: {said}; it is damaged, or encrypted for another identity",

@@ -19,10 +19,12 @@ mod log;
 mod log_health;
 mod log_retention;
 mod moment;
+mod predecessor;
 mod prune;
 mod read_back;
 mod report;
 mod restore;
+mod restore_summary;
 mod retention;
 mod rollback;
 mod save;
@@ -86,7 +88,8 @@ pub(crate) enum Snapshot {
     /// Replace the state of the running cluster by a backup, after saving the current state
     #[command(
         after_help = "The servers verify the archive before the first change, replace every key at once on all nodes, \
-                      and compare their states afterwards. Members, certificates, tokens and the audit stay. If a \
+                      and compare their states afterwards. Members, certificates, the audit, policies, roles, tokens and \
+                      existing registrations stay. If a \
                       whole cluster is lost, form a new one on empty hosts first, and use --allow-cluster-change.\n\n\
                       Examples:\n  konsulctl snapshot rollback --dry-run\n  \
                       konsulctl snapshot rollback --cluster 8d2c9f0e-… backup.kbs\n\n\
@@ -98,17 +101,20 @@ pub(crate) enum Snapshot {
     /// Replace the state of the cluster by that of a saved file
     #[command(
         after_help = "The archive is verified by a test restore before the first change. Then every key is replaced at \
-                      once, on all nodes. Members, certificates, join tokens and the audit of the running cluster are \
-                      kept. A new cluster without access control gets that of the archive; in this case run the \
+                      once, on all nodes. Missing services are registered again. Members, certificates, join tokens, the \
+                      audit, policies, roles, tokens and existing registrations are kept. A new cluster without access \
+                      control gets that of the archive; in this case run the \
                       command with sudo on a node.\n\n\
                       Examples:\n  konsulctl snapshot restore backup.kbs --dry-run\n  \
                       konsulctl snapshot restore backup.kbs --yes\n  \
+                      sudo konsulctl snapshot restore backup.kbs --only policy:app    # a deleted policy, and no key\n  \
                       konsulctl snapshot restore /var/lib/konsul-backup --to-time \"2026-12-20 14:02\" --dry-run\n  \
                       konsulctl snapshot restore s3://backups/konsul --allow-cluster-change   # the newest state, into \
                       another cluster\n  \
                       konsulctl snapshot restore backup.kbs --empty-host    # all nodes are lost: start again on this \
                       host\n\n\
-                      Exit codes: 0 done, 1 failed, 2 wrong usage, 3 the archive belongs to another cluster, this host \
+                      Exit codes: 0 done, 1 failed, 2 wrong usage, 3 the archive belongs to another cluster or \
+                      datacenter, this host \
                       already has data, or the state of that time is not known for certain: nothing was changed, 4 \
                       damaged, 5 made by a newer version, 10 no leader"
     )]
@@ -239,6 +245,7 @@ fn fields(facts: &ArchiveFacts) -> String {
     output::fields(&[
         ("Archive", facts.id.clone()),
         ("Cluster", format!("{}, epoch {}", facts.cluster_id, facts.epoch)),
+        ("Datacenter", facts.datacenter.clone().unwrap_or_else(|| "not recorded".to_owned())),
         ("Index", format!("{}, term {}", facts.index, facts.term)),
         ("Created", format!("{} by {} ({})", facts.created, facts.made_by, facts.version)),
         ("Last write", if facts.until.is_empty() { "of an unknown time".to_owned() } else { facts.until.clone() }),

@@ -8,6 +8,7 @@ use super::{
     backup_location::{self, Shelved},
     bundle, daemon,
     log::{Next, Position},
+    predecessor::Predecessor,
     report, when,
 };
 use crate::{
@@ -67,6 +68,8 @@ pub(super) struct RestoredState {
     pub(super) answer: ReplayAnswer,
     pub(super) base: String,
     pub(super) segments: usize,
+    /// `None` also if the user has chosen the cluster.
+    pub(super) predecessor: Option<Predecessor>,
     _dir: tempfile::TempDir,
 }
 
@@ -108,6 +111,8 @@ impl Moment {
             return Err(unmet(format!("{} contains no archive{newest}{elsewhere}", source.place)));
         }
         let cluster = self.cluster(&all.0, present.as_ref(), source.is_moved)?;
+        let is_chosen = self.of_cluster.is_some() || source.is_moved;
+        let predecessor = Predecessor::of(&cluster, &all.0, source.place).filter(|_| !is_chosen);
         let mut kept = BackupIndex::of(all, &cluster, now_ms());
         if let Some(epoch) = self.of_epoch
             && !kept.keep_epoch(epoch)
@@ -123,7 +128,7 @@ impl Moment {
             let (place, elsewhere) = (source.place, elsewhere(source.place, present.as_ref()));
             context.output.note(&format!("Note: the newer backup of {} is not in {place}{elsewhere}", newer.time));
         }
-        Ok(state)
+        Ok(RestoredState { predecessor, ..state })
     }
 
     fn cluster(&self, archives: &[Shelved], present: Option<&ClusterFacts>, is_moved: bool) -> anyhow::Result<String> {
@@ -210,6 +215,40 @@ fn is_damaged(error: &anyhow::Error) -> bool {
     error.downcast_ref::<Stopped>().is_some_and(|stopped| stopped.exit == Exit::Damaged)
 }
 
+/// If the error says that the newest archive is damaged, adds the command that restores an older one with the log after it.
+pub(super) async fn with_older_state(
+    error: anyhow::Error,
+    kept: &BackupIndex,
+    source: Source<'_>,
+    context: &Context,
+) -> anyhow::Error {
+    let mut bases = kept.bases(Wanted::Everything);
+    let Some(newest) = bases.next().filter(|_| is_damaged(&error)) else { return error };
+    let search = Search { source, wanted: Wanted::Everything, kept, present: None, context };
+    for older in bases {
+        if Box::pin(search.open(older)).await.is_err() {
+            continue;
+        }
+        let log = kept.behind(older, Wanted::Index(u64::MAX));
+        let last = log.segments.iter().max_by_key(|segment| segment.last);
+        let index = last.map_or(older.index, |segment| segment.last);
+        let time = rfc3339(last.map_or_else(|| older.created_ms(), |segment| segment.until_ms));
+        let is_same_epoch = older.epoch == newest.epoch;
+        let loss =
+            if is_same_epoch && index >= newest.index { "" } else { ", which is older than the damaged archive" };
+        let epoch = if is_same_epoch { String::new() } else { format!(" --of-epoch {}", older.epoch) };
+        let moved = if source.is_moved { " --allow-cluster-change" } else { "" };
+        let identity = if source.identity.is_given() { ", with your --identity" } else { "" };
+        let text = format!(
+            "{error:#}. An older archive and the log have the state of {time}{loss}: run `konsulctl snapshot restore {} \
+             --to-index {index}{epoch}{moved}`{identity}",
+            source.place
+        );
+        return Stopped::because(Exit::Damaged, text);
+    }
+    error
+}
+
 impl Search<'_> {
     async fn run(&self) -> anyhow::Result<RestoredState> {
         let mut damage = None;
@@ -223,7 +262,7 @@ impl Search<'_> {
                     self.context.output.note(&format!("{error:#}; trying an older archive"));
                     damage = Some(error);
                 }
-                Err(error) => return Err(error),
+                Err(error) => return Err(with_older_state(error, self.kept, self.source, self.context).await),
             }
         }
         let nothing = || unmet("every archive is newer than that time");
@@ -272,7 +311,7 @@ impl Search<'_> {
         };
         let archive = Readable::open(&out)?.called(name);
         let (base, segments) = (base.file.clone(), log.segments.len());
-        Ok(RestoredState { answer, archive, base, segments, _dir: dir })
+        Ok(RestoredState { answer, archive, base, segments, predecessor: None, _dir: dir })
     }
 
     /// Lets the daemon's program decide whether the moment is certain, and restore it.
@@ -418,8 +457,10 @@ fn named(error: anyhow::Error, file: &str) -> anyhow::Error {
 impl RestoredState {
     pub(super) fn in_words(&self) -> String {
         let ReplayAnswer { archive, time, beyond } = &self.answer;
+        // The end of the archived log does not show that the cluster had no later entries.
+        let omitted = if *beyond == 0 { String::new() } else { format!(" {beyond} later log entries are omitted.") };
         format!(
-            "The state of {time}, index {}, from {} and {} log segments. {beyond} later log entries are omitted.",
+            "The state of {time}, index {}, from {} and {} log segments.{omitted}",
             archive.index, self.base, self.segments
         )
     }

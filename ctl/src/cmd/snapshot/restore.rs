@@ -4,6 +4,7 @@ use super::{
     Identity, Konsuld, Location, PATIENCE, Readable, consul, daemon, fields,
     format::Format,
     moment::{Moment, Source},
+    restore_summary::{self as summary, revived},
     save::leaderless,
 };
 use crate::{
@@ -13,9 +14,11 @@ use crate::{
     path, prompt,
 };
 use anyhow::Context as _;
-use konsul_api::archive::{OfflineRestoreAnswer, RestoreAnswer};
-use serde::Serialize;
+use konsul_api::archive::{AclRestoreAnswer, OfflineRestoreAnswer, RestoreAnswer};
+use serde::{Serialize, de::DeserializeOwned};
 use std::path::{Path, PathBuf};
+
+const ARCHIVE: &str = "/v1/cluster/archive";
 
 /// `konsulctl snapshot restore`.
 #[derive(Debug, clap::Args)]
@@ -29,8 +32,11 @@ pub(crate) struct Restore {
     identity: Identity,
     #[command(flatten)]
     how: How,
+    /// Restore only `policy:NAME`, `role:NAME` or `token:ACCESSOR`, and no key; may be repeated. A dry run without it lists them
+    #[arg(long, value_name = "OBJECT")]
+    only: Vec<String>,
     /// Restore into this host, which has no running node and no data, instead of into a running cluster
-    #[arg(long, conflicts_with_all = ["dry_run", "allow_cluster_change"])]
+    #[arg(long, conflicts_with_all = ["dry_run", "allow_cluster_change", "allow_datacenter_change", "only"])]
     empty_host: bool,
     /// With --empty-host: the node's configuration file [default: that of konsuld]
     #[arg(long, value_name = "FILE", requires = "empty_host")]
@@ -51,20 +57,20 @@ pub(crate) struct How {
     /// Restore it even if the archive belongs to another cluster
     #[arg(long)]
     pub(super) allow_cluster_change: bool,
+    /// Restore its access control even if the datacenter has another name. Policies for the former name stop applying
+    #[arg(long)]
+    pub(super) allow_datacenter_change: bool,
 }
 
 impl Restore {
     /// Returns the options of `konsulctl cluster snapshot restore`.
     pub(crate) fn of_file(file: PathBuf, how: How) -> Self {
-        Self::of_archive(Location::Path(file), Identity::default(), how)
-    }
-
-    pub(super) fn of_archive(file: Location, identity: Identity, how: How) -> Self {
         Self {
-            file,
+            file: Location::Path(file),
             moment: Moment::default(),
-            identity,
+            identity: Identity::default(),
             how,
+            only: Vec::new(),
             empty_host: false,
             config: None,
             konsuld: Konsuld::default(),
@@ -73,7 +79,7 @@ impl Restore {
 }
 
 pub(crate) async fn run(restore: Restore, context: &Context) -> anyhow::Result<Exit> {
-    let Restore { file, moment, identity, how, empty_host, config, konsuld } = restore;
+    let Restore { file, moment, identity, how, only, empty_host, config, konsuld } = restore;
     let mut then = None;
     let fetched;
     let readable = if moment.is_given() || file.is_directory(context).await? {
@@ -83,6 +89,9 @@ pub(crate) async fn run(restore: Restore, context: &Context) -> anyhow::Result<E
         let source = Source { place: &file, identity, konsuld, has_node, is_moved: how.allow_cluster_change };
         let made = then.insert(moment.make(source, context).await?);
         context.output.note(&made.in_words());
+        if let Some(earlier) = made.predecessor.as_ref().filter(|_| only.is_empty()) {
+            earlier.check(&made.archive, konsuld, context)?;
+        }
         &made.archive
     } else {
         fetched = file.fetch(context).await?.decrypted(&identity)?;
@@ -91,11 +100,13 @@ pub(crate) async fn run(restore: Restore, context: &Context) -> anyhow::Result<E
     if empty_host {
         return into_empty_host(readable, config.as_deref(), &konsuld, context);
     }
+    if !only.is_empty() {
+        return Box::pin(restore_acl(readable, &only, how, context)).await;
+    }
     if how.dry_run || !how.yes {
         let Some(what) = preview(readable, how, context).await? else { return Ok(Exit::Done) };
-        if !is_confirmed(&what, context)? {
-            anyhow::bail!("not confirmed; nothing was restored");
-        }
+        let question = format!("Replace all keys in the cluster at {} by {what}?", context.client.servers()[0]);
+        confirm(&question, "restoring replaces all keys in the cluster; use --yes to confirm it", context)?;
     }
     let restored = replace(readable, how, context).await?;
     context.output.result(&restored, || restored.in_words(readable.name()))
@@ -124,10 +135,10 @@ impl Restored {
                     tenants => format!("; {tenants} tenants that were missing issue tokens again"),
                 };
                 let left_out = left_out(done.keys_left_out);
-                let access = access(done, "was").map(|text| format!("\n{text}")).unwrap_or_default();
+                let summary = summary::in_words(done);
                 format!(
-                    "restored {name} of index {}: {} keys in place of {}, at index {}{left_out}{services}{tenants}\
-                     {access}",
+                    "restored {name} of index {}: {} keys in place of {}, at index {}{left_out}{services}{tenants}\n\
+                     {summary}",
                     done.archive.index, done.keys, done.keys_before, done.index
                 )
             }
@@ -145,33 +156,10 @@ pub(super) fn left_out(keys: u64) -> String {
     }
 }
 
-/// Describes the change of access control, or returns `None` if there is none. `was`: "was", or "would be" for a dry run.
-fn access(done: &RestoreAnswer, was: &str) -> Option<String> {
-    if done.tokens_left_out > 0 {
-        let tokens = done.tokens_left_out;
-        return Some(format!(
-            "This cluster keeps its own access control. Tokens of the archive that are not valid here: {tokens}"
-        ));
-    }
-    let mode = done.access_control?.word();
-    let revived = revived(done.tokens, &done.archive.created).map(|text| format!("\n{text}")).unwrap_or_default();
-    Some(format!("Access control {was} restored from the archive: {mode}, with its policies and tokens{revived}"))
-}
-
-/// Warns that tokens which were revoked after the backup are valid again. Returns `None` if the archive has no tokens.
-fn revived(tokens: u64, created: &str) -> Option<String> {
-    (tokens > 0).then(|| {
-        format!(
-            "Tokens that were deleted after {created} are valid again. Find them with `konsulctl acl token list`, and \
-             delete them again"
-        )
-    })
-}
-
 /// Replaces the state of the cluster without asking for confirmation.
 pub(super) async fn replace(from: &Readable, how: How, context: &Context) -> anyhow::Result<Restored> {
     Ok(match from.format()? {
-        Format::Konsul => Restored::Konsul(Box::new(send(&from.path(), how, false, context).await?)),
+        Format::Konsul => Restored::Konsul(Box::new(send(ARCHIVE.into(), from, how, context).await?)),
         Format::Consul => {
             let archive = consul::verify(from)?;
             upload("/v1/snapshot".into(), &from.path(), archive.file_bytes, context).await?.bytes().await?;
@@ -191,9 +179,12 @@ fn into_empty_host(
     archive.pass_to(command.args(["data", "restore"]))?;
     let done: OfflineRestoreAnswer = daemon::answer(&mut command)?;
     context.output.result(&done, || {
-        let revived = revived(done.tokens, &done.archive.created).map(|text| format!("{text}\n")).unwrap_or_default();
+        let mut notes = vec![summary::newest_write(&done.archive)];
+        notes.extend(revived(done.tokens, &done.archive.created));
+        notes.extend(summary::datacenter(&done.archive, &done.datacenter));
+        let notes = notes.join("\n");
         format!(
-            "{}\nRestored: {} is the only member of cluster {}, in epoch {}, from index {} on\n{revived}\n\
+            "{}\nRestored: {} is the only member of cluster {}, in epoch {}, from index {} on\n{notes}\n\n\
              Start it:            systemctl start konsul\nOn each other host:  start it with an empty data directory",
             fields(&done.archive),
             done.name,
@@ -206,7 +197,7 @@ fn into_empty_host(
 
 /// Verifies an archive, and returns a description of it for the confirmation. A dry run prints it, and returns `None`. The server verifies
 /// the archive again before the change, because the file may change in the meantime.
-async fn preview(readable: &Readable, how: How, context: &Context) -> anyhow::Result<Option<String>> {
+pub(super) async fn preview(readable: &Readable, how: How, context: &Context) -> anyhow::Result<Option<String>> {
     if readable.format()? == Format::Consul {
         if how.dry_run {
             let name = readable.name();
@@ -214,16 +205,19 @@ async fn preview(readable: &Readable, how: How, context: &Context) -> anyhow::Re
         }
         return Ok(Some(format!("the state of index {}", consul::verify(readable)?.index)));
     }
-    let would = send(&readable.path(), how, true, context).await?;
+    let would: RestoreAnswer = send(ARCHIVE.into(), readable, How { dry_run: true, ..how }, context).await?;
     if !how.dry_run {
+        if !how.yes {
+            context.output.note(&summary::in_words(&would));
+        }
         let keys = would.keys;
         return Ok(Some(format!("the {keys} keys of {} (now {})", would.archive.created, would.keys_before)));
     }
     context.output.result(&would, || {
         let left_out = left_out(would.keys_left_out);
-        let access = access(&would, "would be").map(|text| format!("\n{text}")).unwrap_or_default();
+        let summary = summary::in_words(&would);
         format!(
-            "{}\nWould replace {} keys of cluster {} at index {} by {}{left_out}; nothing was changed{access}",
+            "{}\nWould replace {} keys of cluster {} at index {} by {}{left_out}; nothing was changed\n{summary}",
             fields(&would.archive),
             would.keys_before,
             would.cluster_id,
@@ -234,12 +228,41 @@ async fn preview(readable: &Readable, how: How, context: &Context) -> anyhow::Re
     Ok(None)
 }
 
-async fn send(file: &Path, how: How, dry_run: bool, context: &Context) -> anyhow::Result<RestoreAnswer> {
-    let path = path::Path::new("/v1/cluster/archive")
-        .flag("dry-run", dry_run)
-        .flag("allow-cluster-change", how.allow_cluster_change);
-    let length = std::fs::metadata(file).with_context(|| format!("read {}", file.display()))?.len();
-    let answer = upload(path, file, length, context).await.map_err(refused)?;
+/// Restores these policies, roles and tokens.
+async fn restore_acl(archive: &Readable, only: &[String], how: How, context: &Context) -> anyhow::Result<Exit> {
+    if archive.format()? == Format::Consul {
+        return Err(usage(format!(
+            "{} is in Consul's format, and --only supports only Konsul's archives",
+            archive.name()
+        )));
+    }
+    let path = || only.iter().fold(path::Path::new("/v1/cluster/archive/acl"), |path, name| path.with("only", name));
+    let in_words = |answer: &AclRestoreAnswer| match (answer.restored.as_slice(), answer.dry_run) {
+        ([], _) => "The cluster has them as in the archive; nothing was changed".to_owned(),
+        (all, true) => format!("Would restore these, and keep everything else:\n{}", summary::objects(all)),
+        (all, false) => format!("Restored these, and kept everything else:\n{}", summary::objects(all)),
+    };
+    if !how.dry_run && !how.yes {
+        context.output.note(&in_words(&send(path(), archive, How { dry_run: true, ..how }, context).await?));
+        confirm("Restore them?", "restoring changes permissions; use --yes to confirm it", context)?;
+    }
+    let answer: AclRestoreAnswer = send(path(), archive, how, context).await?;
+    context.output.result(&answer, || in_words(&answer))
+}
+
+async fn send<T: DeserializeOwned>(
+    path: path::Path,
+    archive: &Readable,
+    how: How,
+    context: &Context,
+) -> anyhow::Result<T> {
+    let path = path
+        .flag("dry-run", how.dry_run)
+        .flag("allow-cluster-change", how.allow_cluster_change)
+        .flag("allow-datacenter-change", how.allow_datacenter_change);
+    let file = archive.path();
+    let length = std::fs::metadata(&file).with_context(|| format!("read {}", file.display()))?.len();
+    let answer = upload(path, &file, length, context).await.map_err(refused)?;
     Ok(answer.json().await?)
 }
 
@@ -260,14 +283,13 @@ pub(super) async fn upload<'a>(
 fn refused(error: ClientError) -> anyhow::Error {
     match error.status() {
         Some(400) => Stopped::because(Exit::Damaged, error.to_string()),
+        Some(404) => unmet(format!("{error}; the server needs version 0.5.0 or newer for --only")),
         Some(409) => unmet(error.to_string()),
         Some(_) | None => leaderless(error, ""),
     }
 }
 
-fn is_confirmed(what: &str, context: &Context) -> anyhow::Result<bool> {
-    let server = &context.client.servers()[0];
-    let question = format!("Replace everything in the cluster at {server} by {what}?");
-    let refusal = "restoring replaces everything in the cluster; use --yes to confirm it";
-    prompt::is_confirmed(&question, refusal, context.output)
+fn confirm(question: &str, refusal: &str, context: &Context) -> anyhow::Result<()> {
+    anyhow::ensure!(prompt::is_confirmed(question, refusal, context.output)?, "not confirmed; nothing was restored");
+    Ok(())
 }

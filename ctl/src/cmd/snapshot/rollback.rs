@@ -1,10 +1,13 @@
 //! `konsulctl snapshot rollback`: replaces the state of a running cluster by a backup, after a backup of the current state.
 
 use super::{
-    Identity, Konsuld, Location, Recipients,
+    Identity, Konsuld, Location, Readable, Recipients,
     backup_index::{BackupIndex, Wanted},
-    backup_location, report,
-    restore::{self, How, Restore},
+    backup_location,
+    moment::{Source, with_older_state},
+    predecessor::Predecessor,
+    report,
+    restore::{self, How},
     save::{self, Save},
     scheduled_node::Outcome,
 };
@@ -35,6 +38,9 @@ pub(crate) struct Rollback {
     /// Restore it even if the archive belongs to another cluster
     #[arg(long)]
     allow_cluster_change: bool,
+    /// Restore its access control even if the datacenter has another name. Policies for the former name stop applying
+    #[arg(long)]
+    allow_datacenter_change: bool,
     /// Do not save the current state first
     #[arg(long)]
     no_backup: bool,
@@ -51,17 +57,18 @@ pub(crate) struct Rollback {
 pub(super) async fn run(rollback: Rollback, context: &Context) -> anyhow::Result<Exit> {
     let cluster_id = rollback.check(context).await?;
     let archive = rollback.archive(&cluster_id, context).await?;
-    let Rollback { dry_run, allow_cluster_change, .. } = rollback;
-    let how = How { yes: !dry_run, dry_run, allow_cluster_change };
+    let Rollback { dry_run, allow_cluster_change, allow_datacenter_change, .. } = rollback;
+    let how = How { yes: !dry_run, dry_run, allow_cluster_change, allow_datacenter_change };
+    // Before the backup, which would become the newest archive and make the corrected command ambiguous.
+    let readable = Box::pin(rollback.verified(&archive, &cluster_id, how, context)).await?;
     if dry_run {
-        return restore::run(Restore::of_archive(archive, rollback.identity, how), context).await;
+        return Ok(Exit::Done);
     }
     let backup = if rollback.no_backup { "without a backup of it" } else { "after a backup of it" };
     context.output.note(&format!("Replacing the state of cluster {cluster_id} by {archive}, {backup}"));
     if !rollback.no_backup {
         rollback.save(context).await?;
     }
-    let readable = archive.fetch(context).await?.decrypted(&rollback.identity)?;
     let restored = restore::replace(&readable, how, context).await;
     if restored.is_err() && rollback.archive.is_none() && !rollback.no_backup {
         let text = format!(
@@ -91,6 +98,38 @@ impl Rollback {
                  or the correct cluster"
             ))),
             Some(_) | None => Ok(cluster_id),
+        }
+    }
+
+    /// Returns the archive after the cluster has accepted it in a dry run.
+    async fn verified(
+        &self,
+        archive: &Location,
+        cluster_id: &str,
+        how: How,
+        context: &Context,
+    ) -> anyhow::Result<Readable> {
+        let verified = async {
+            let readable = archive.fetch(context).await?.decrypted(&self.identity)?;
+            restore::preview(&readable, how, context).await?;
+            anyhow::Ok(readable)
+        };
+        let verified = verified.await;
+        if self.archive.is_some() {
+            return verified;
+        }
+        let all = backup_location::all(&self.from, context.output).await?;
+        match verified {
+            Ok(readable) => {
+                if let Some(earlier) = Predecessor::of(cluster_id, &all.0, &self.from) {
+                    earlier.check(&readable, &self.konsuld, context)?;
+                }
+                Ok(readable)
+            }
+            Err(error) => {
+                let source = Source::of(&self.from, &self.identity, &self.konsuld);
+                Err(with_older_state(error, &BackupIndex::of(all, cluster_id, now_ms()), source, context).await)
+            }
         }
     }
 

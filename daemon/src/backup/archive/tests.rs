@@ -45,7 +45,13 @@ fn empty_file(path: &Path) -> File {
 
 /// Returns the header and the bytes of an archive of that state.
 fn archived(dir: &Path, state: &Scratch) -> (Header, Vec<u8>) {
-    let maker = Maker { cluster_id: [7; 16], epoch: 2, node: "n1".to_owned(), now_ms: 1_800_000_000_000 };
+    let maker = Maker {
+        cluster_id: [7; 16],
+        epoch: 2,
+        node: "n1".to_owned(),
+        datacenter: Some("fra1".to_owned()),
+        now_ms: 1_800_000_000_000,
+    };
     let content = empty_file(&dir.join("content"));
     let mut made = make(&state.store().view().unwrap(), maker, content).unwrap();
     let (announced, mut bytes) = (made.bytes(), made.head.clone());
@@ -76,6 +82,7 @@ fn an_archive_restores_to_the_state_it_was_made_of_and_leaves_nothing_behind() {
     let digest = state.store().view().unwrap().digest().unwrap();
     let mut archive = opened(dir.path(), &bytes).unwrap();
     assert_eq!((&archive.header, archive.sha256), (&header, Sha256::digest(&bytes).into()));
+    assert_eq!(archive.datacenter.as_deref(), Some("fra1"));
     assert_eq!((header.digest, header.keys, header.last.index, header.epoch), (digest, 1000, 1001, 2));
     assert_eq!(
         header.members,

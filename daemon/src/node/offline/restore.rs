@@ -8,9 +8,11 @@ use super::{FAILED, Found, PRECONDITION, epoch_after, failed, open_storage};
 use crate::backup::{EphemeralKeys, ForwardError, Forwarded, Header, carry_forward, leap};
 use crate::clock::Clock;
 use crate::cluster::audit::{event, origin};
+use crate::cluster::datacenter::ToldDatacenter;
 use crate::cluster::take_over::{Fork, FormerMember, TakeOver};
 use crate::config::Config;
 use crate::durable;
+use crate::node::datacenter;
 use crate::raft_types::NodeInfo;
 use crate::storage::{Identity, OpenError};
 use crate::telemetry::chain;
@@ -53,6 +55,7 @@ pub(super) fn restore(config: &Config, path: &Path) -> Found<OfflineRestoreAnswe
     let keys = keys_of(restored.store()).map_err(|error| failed("count keys".to_owned(), &error))?;
     let name = config.node.name.clone();
     let epoch = begin_epoch(data_dir, header, &name)?;
+    let datacenter = adopt_datacenter(config, ToldDatacenter(archive.datacenter.clone()))?;
     let (what, from) =
         (format!("{keys} keys of archive {}, into an empty host", archive.facts().id), origin("", &name));
     let row = AuditEvent {
@@ -85,7 +88,15 @@ pub(super) fn restore(config: &Config, path: &Path) -> Found<OfflineRestoreAnswe
         (FAILED, text)
     })?;
     let cluster_id = uuid::Uuid::from_bytes(header.cluster_id).to_string();
-    Ok(OfflineRestoreAnswer { archive: archive.facts(), cluster_id, epoch, name, node_id, index: last.get(), tokens })
+    let index = last.get();
+    Ok(OfflineRestoreAnswer { archive: archive.facts(), cluster_id, epoch, name, node_id, index, tokens, datacenter })
+}
+
+/// Stores the name in the archive, as a joining server stores that of its cluster. Returns the name that the node will use.
+fn adopt_datacenter(config: &Config, archived: ToldDatacenter) -> Found<String> {
+    datacenter::store(config, &archived).map_err(|error| (FAILED, chain(&error)))?;
+    let adopted = archived.0.filter(|_| config.cluster.datacenter.is_none());
+    Ok(adopted.unwrap_or_else(|| config.http.datacenter.clone()))
 }
 
 /// Describes the restore as a recovery, so that the node notices if the other members still run. Returns the new epoch.

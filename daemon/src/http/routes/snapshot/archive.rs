@@ -7,8 +7,8 @@
 
 use crate::acl::shown_mode;
 use crate::backup::{
-    self, AccessPlan, Archive, ArchiveError, ArchiveFault, Chunker, EphemeralKeys, Failure, JobResult, Maker, Origin,
-    ReportError, RestoreError, Restored,
+    self, AccessPlan, AclSelection, Archive, ArchiveError, ArchiveFault, Chunker, EphemeralKeys, Failure, JobResult,
+    Maker, Origin, ReportError, RestoreError, Restored, SelectError,
 };
 use crate::cluster::audit::event;
 use crate::cluster::identity::JoinSetup;
@@ -28,8 +28,8 @@ use crate::metrics;
 use crate::raft::Consistency;
 use crate::telemetry::chain;
 use konsul_api::archive::{
-    ArchiveFacts, BackupDestination, BackupKind, BackupReport, BackupSettings, BackupStatus, RestorablePeriod,
-    RestoreAnswer,
+    AclRestoreAnswer, ArchiveFacts, BackupDestination, BackupKind, BackupReport, BackupSettings, BackupStatus,
+    RestorablePeriod, RestoreAnswer,
 };
 use konsul_state::{StateError, Store, View};
 use std::fs::File;
@@ -44,9 +44,14 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::Member(|context, request, _| Box::pin(save(context, request)))),
     RouteBuilder::cluster_write(Method::Put, "/v1/cluster/archive", "Replace the state by that of an archive")
         .acl(Acl::Management)
-        .params(&[DRY_RUN, ALLOW_CLUSTER_CHANGE, PRETTY])
+        .params(&[DRY_RUN, ALLOW_CLUSTER_CHANGE, ALLOW_DATACENTER_CHANGE, PRETTY])
         .body(RequestBody::ARCHIVE)
         .handler(Handler::Member(|context, request, body| Box::pin(restore(context, request, body)))),
+    RouteBuilder::cluster_write(Method::Put, "/v1/cluster/archive/acl", "Restore single policies, roles and tokens")
+        .acl(Acl::Management)
+        .params(&[ONLY, DRY_RUN, ALLOW_CLUSTER_CHANGE, PRETTY])
+        .body(RequestBody::ARCHIVE)
+        .handler(Handler::Member(|context, request, body| Box::pin(restore_acl(context, request, body)))),
     RouteBuilder::cluster(
         Method::Get,
         "/v1/cluster/backup",
@@ -62,6 +67,9 @@ pub(crate) const ROUTES: &[Route] = &[
 const DRY_RUN: Param = Param::new("dry-run", "Verify everything, report what would change, and change nothing.");
 const ALLOW_CLUSTER_CHANGE: Param =
     Param::new("allow-cluster-change", "Restore it even if the archive belongs to another cluster.");
+const ALLOW_DATACENTER_CHANGE: Param =
+    Param::new("allow-datacenter-change", "Restore its access control even if the datacenter has another name.");
+const ONLY: Param = Param::new("only", "`policy:NAME`, `role:NAME` or `token:ACCESSOR`; may be repeated.");
 
 impl Object<'_> for BackupReport {
     fn members(&mut self, list: &mut Members<'_>) {
@@ -143,6 +151,7 @@ async fn save(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         cluster_id: identity.cluster_id,
         epoch: identity.epoch,
         node: context.host.node_name.clone(),
+        datacenter: Some(request.datacenter.to_owned()),
         now_ms: context.host.clock.wall().as_millis(),
     };
     let reader = consensus.clone();
@@ -184,9 +193,8 @@ impl Trial {
     }
 }
 
-/// `PUT`: restores an archive.
-async fn restore(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let dry_run = request.query.has("dry-run");
+/// Receives an archive, and checks that it can be restored into this cluster.
+async fn trial(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Result<Trial, ApiError> {
     let bytes_max = context.host.limits.hold().restore_bytes_max;
     let dir = context.host.work_dir.clone();
     let file = receive(body, &dir, bytes_max).await?;
@@ -196,7 +204,67 @@ async fn restore(context: &Context, request: &ApiRequest<'_>, body: Upload) -> A
     if trial.of_cluster != ours && !request.query.has("allow-cluster-change") {
         return Err(other_cluster(&trial.facts, ours));
     }
-    let (before, access) = before(context, &trial).await?;
+    Ok(trial)
+}
+
+/// `PUT /v1/cluster/archive/acl`. It is a route of its own, because an older server would ignore the parameter and replace all keys.
+async fn restore_acl(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let dry_run = request.query.has("dry-run");
+    let names: Vec<String> = request.query.texts("only").collect();
+    let trial = trial(context, request, body).await?;
+    let selection = {
+        let here = context.view(Consistency::Leader).await?;
+        let archive = trial.restored.store().view()?;
+        AclSelection::of(&archive, &here, &names, context.host.clock.wall().as_millis())?
+    };
+    let restored = selection.differences.clone();
+    if !dry_run && !restored.is_empty() {
+        if !matches!(request.client, Client::Local(_)) {
+            return Err(context.only_for_administrators(request, "restore the access control of an archive", ""));
+        }
+        let what = format!("restored {} from archive {}", names.join(", "), trial.facts.id);
+        let attempt = Attempt::begin(context, request, event::ACL_CHANGE, what);
+        let written = selection.restore(&context.cluster.consensus).await;
+        attempt.end(&written);
+        written?;
+    }
+    Ok(request.serialized(&AclRestoreAnswer { dry_run, restored }))
+}
+
+impl From<SelectError> for ApiError {
+    fn from(error: SelectError) -> ApiError {
+        match error {
+            SelectError::State(source) => source.into(),
+            SelectError::Off | SelectError::Unknown { .. } | SelectError::NameInUse { .. } => {
+                ApiError::conflict(format!("{error}; nothing was changed"))
+            }
+        }
+    }
+}
+
+/// Refuses access control of a datacenter with another name. Its policies for that name would stop applying, also those that deny.
+fn check_datacenter(facts: &ArchiveFacts, request: &ApiRequest<'_>) -> Result<(), ApiError> {
+    let ours = request.datacenter;
+    match &facts.datacenter {
+        Some(name) if name != ours && !request.query.has("allow-datacenter-change") => {
+            Err(ApiError::conflict(format!(
+                "the archive is of the datacenter {name}, but this cluster is {ours}, so policies and DNS names for {name} \
+             would not apply; nothing was changed. Set http.datacenter = {name:?} on each server, restart them, and \
+             repeat this command (override: --allow-datacenter-change)"
+            )))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// `PUT`: restores an archive.
+async fn restore(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+    let dry_run = request.query.has("dry-run");
+    let trial = trial(context, request, body).await?;
+    let (before, access) = before(context, &trial, request.datacenter).await?;
+    if matches!(access, AccessPlan::BringBack { .. }) {
+        check_datacenter(&trial.facts, request)?;
+    }
     if dry_run {
         return Ok(request.serialized(&RestoreAnswer { dry_run, ..before }));
     }
@@ -290,11 +358,18 @@ fn other_cluster(facts: &ArchiveFacts, ours: [u8; 16]) -> ApiError {
 }
 
 /// Compares the current data with the data after the restore, and plans how to restore access control.
-async fn before(context: &Context, trial: &Trial) -> Result<(RestoreAnswer, AccessPlan), ApiError> {
+async fn before(context: &Context, trial: &Trial, datacenter: &str) -> Result<(RestoreAnswer, AccessPlan), ApiError> {
     let Trial { facts, of_cluster, restored, keys_left_out } = trial;
     let ours = context.cluster.consensus.identity().cluster_id;
     let view = context.view(Consistency::Leader).await?;
-    let access = AccessPlan::of(&restored.store().view()?, &view, *of_cluster != ours)?;
+    let archived = restored.store().view()?;
+    let access = AccessPlan::of(&archived, &view, *of_cluster != ours)?;
+    let acl_not_restored = match access {
+        AccessPlan::BringBack { .. } => Vec::new(),
+        AccessPlan::Keep | AccessPlan::LeaveOut { .. } => {
+            backup::acl_differences(&archived, &view, context.host.clock.wall().as_millis())?
+        }
+    };
     let (access_control, tokens, tokens_left_out) = match access {
         AccessPlan::Keep => (None, 0, 0),
         AccessPlan::LeaveOut { tokens } => (None, 0, tokens),
@@ -313,6 +388,8 @@ async fn before(context: &Context, trial: &Trial) -> Result<(RestoreAnswer, Acce
         access_control,
         tokens,
         tokens_left_out,
+        datacenter: datacenter.to_owned(),
+        acl_not_restored,
     };
     Ok((answer, access))
 }

@@ -1,0 +1,49 @@
+//! Notices a restore that has chosen the backup of a new cluster, although the destination also has the lost cluster that it replaces.
+
+use super::{Konsuld, Location, age::Readable, backup_index, backup_location::Shelved, daemon};
+use crate::{context::Context, exit::unmet};
+use konsul_api::kv::NOTIFICATIONS;
+use serde_json::Value;
+
+/// A cluster whose archives in a destination end before those of the chosen cluster begin.
+#[derive(Debug)]
+pub(super) struct Predecessor {
+    cluster_id: String,
+    place: Location,
+}
+
+impl Predecessor {
+    /// Returns the latest such cluster. Clusters that save to one destination at the same time are not predecessors.
+    pub(super) fn of(chosen: &str, archives: &[Shelved], place: &Location) -> Option<Self> {
+        let times = |id: &str| -> Vec<u64> {
+            archives.iter().filter(|archive| archive.cluster_id == id).map(Shelved::created_ms).collect()
+        };
+        let began_ms = times(chosen).into_iter().min()?;
+        let others = backup_index::clusters(archives).into_iter().filter(|id| *id != chosen);
+        let ends = others.filter_map(|id| Some((times(id).into_iter().max()?, id)));
+        let (_, id) = ends.filter(|(ended_ms, _)| *ended_ms <= began_ms).max()?;
+        Some(Self { cluster_id: id.to_owned(), place: place.clone() })
+    }
+
+    /// Refuses the chosen archive if it has no key of a user. Otherwise only names the predecessor.
+    pub(super) fn check(&self, chosen: &Readable, konsuld: &Konsuld, context: &Context) -> anyhow::Result<()> {
+        let Self { cluster_id, place } = self;
+        let advice = format!(
+            "For the earlier cluster there, use `konsulctl snapshot restore {place} --allow-cluster-change --of-cluster \
+             {cluster_id}`"
+        );
+        let facts = konsuld.inspect(chosen)?;
+        if facts.keys <= 1 {
+            let keys: Vec<Value> = daemon::answer(konsuld.archive("keys", chosen)?.arg(""))?;
+            if keys.iter().all(|entry| entry["key"] == NOTIFICATIONS) {
+                return Err(unmet(format!(
+                    "the backup of this cluster in {place} has no keys; nothing was changed. {advice}. For the empty \
+                     one, name the cluster {} instead",
+                    facts.cluster_id
+                )));
+            }
+        }
+        context.output.note(&format!("Note: this is the backup of the current cluster in {place}. {advice}"));
+        Ok(())
+    }
+}

@@ -1,0 +1,85 @@
+//! Describes what a restore does: how old its state is, what it replaces, and what it keeps. The dry run, the prompt and the result use the
+//! same lines.
+
+use crate::{duration::now_ms, output};
+use konsul_api::archive::{AclDifference, ArchiveFacts, RestoreAnswer};
+
+/// Maximum number of policies, roles and tokens that are named.
+const NAMED_MAX: usize = 20;
+
+pub(super) fn in_words(answer: &RestoreAnswer) -> String {
+    let acl = if answer.access_control.is_some() { "" } else { "policies, roles, tokens, " };
+    let mut lines = vec![
+        newest_write(&answer.archive),
+        "Replaced: all keys. Later writes are lost, and sessions that hold a lock end".to_owned(),
+        "Added if missing: services, checks, prepared queries and tenants".to_owned(),
+        format!("Kept as they are now: {acl}existing registrations, members, certificates, join tokens and the audit"),
+    ];
+    lines.extend(access(answer, if answer.dry_run { "would be" } else { "was" }));
+    if let [first, ..] = answer.acl_not_restored.as_slice() {
+        lines.push(format!(
+            "Not restored; to get one of them back, and no key, use `konsulctl snapshot restore` with `--only {}`:\n{}",
+            first.object,
+            objects(&answer.acl_not_restored)
+        ));
+    }
+    if answer.archive.datacenter.is_some() || answer.archive.cluster_id != answer.cluster_id {
+        lines.extend(datacenter(&answer.archive, &answer.datacenter));
+    }
+    lines.join("\n")
+}
+
+pub(super) fn newest_write(archive: &ArchiveFacts) -> String {
+    if archive.until.is_empty() {
+        return format!("Newest write: before {}", output::with_age(&archive.created, now_ms()));
+    }
+    format!("Newest write: {}", output::with_age(&archive.until, now_ms()))
+}
+
+/// Warns if the datacenter had another name than `ours`, or may have had one. Servers before 0.5.0 leave `ours` empty.
+pub(super) fn datacenter(archive: &ArchiveFacts, ours: &str) -> Option<String> {
+    match archive.datacenter.as_deref() {
+        name if ours.is_empty() || name == Some(ours) => None,
+        Some(name) => Some(format!(
+            "The datacenter was {name}, and is {ours} here, so DNS names, ?dc= and policies with {name} do not work. To \
+             keep them, set http.datacenter = {name:?} on each server, and restart them"
+        )),
+        None => Some(format!(
+            "The datacenter is {ours} here, and the archive does not record its name. If it was another one, set \
+             http.datacenter on each server and restart them, because DNS names and policies depend on it"
+        )),
+    }
+}
+
+/// Lists policies, roles and tokens, one on each line.
+pub(super) fn objects(all: &[AclDifference]) -> String {
+    let line = |it: &AclDifference| {
+        let change = if it.missing { "deleted" } else { "changed" };
+        format!("  {} ({change}) {}", it.object, output::shortened(&it.description)).trim_end().to_owned()
+    };
+    let more = (all.len() > NAMED_MAX).then(|| format!("  and {} more, which --json lists", all.len() - NAMED_MAX));
+    all.iter().take(NAMED_MAX).map(line).chain(more).collect::<Vec<_>>().join("\n")
+}
+
+/// Describes the change of access control, or returns `None` if there is none. `was`: "was", or "would be" for a dry run.
+fn access(done: &RestoreAnswer, was: &str) -> Option<String> {
+    if done.tokens_left_out > 0 {
+        let tokens = done.tokens_left_out;
+        return Some(format!(
+            "This cluster keeps its own access control. Tokens of the archive that are not valid here: {tokens}"
+        ));
+    }
+    let mode = done.access_control?.word();
+    let revived = revived(done.tokens, &done.archive.created).map(|text| format!("\n{text}")).unwrap_or_default();
+    Some(format!("Access control {was} restored from the archive: {mode}, with its policies and tokens{revived}"))
+}
+
+/// Warns that tokens which were revoked after the backup are valid again. Returns `None` if the archive has no tokens.
+pub(super) fn revived(tokens: u64, created: &str) -> Option<String> {
+    (tokens > 0).then(|| {
+        format!(
+            "Tokens that were deleted after {created} are valid again. Find them with `konsulctl acl token list`, and \
+             delete them again"
+        )
+    })
+}

@@ -1,0 +1,117 @@
+//! Restores single policies, roles and tokens of an archive.
+//!
+//! The operator names each one, because restoring all of them would also undo revocations. They keep their ids, so the links of other tokens
+//! and roles to them apply again.
+
+use super::access::{Change, write};
+use super::restore::RestoreError;
+use crate::raft::Consensus;
+use konsul_api::archive::AclDifference;
+use konsul_state::{AclMode, AclToken, AclWrite, StateError, View};
+
+/// The reason why the named objects cannot be restored.
+#[derive(Debug, thiserror::Error)]
+pub enum SelectError {
+    #[error("compare access control with that of the archive")]
+    State(#[from] StateError),
+    #[error("access control is off; begin with `sudo konsulctl acl enable --watch`")]
+    Off,
+    #[error(
+        "the archive has no {object}; name policy:NAME, role:NAME or token:ACCESSOR, and a time before its deletion. \
+         Expired tokens and those of logins are not restored"
+    )]
+    Unknown { object: String },
+    #[error("the cluster has another {object}, which was created later; rename or delete that one first")]
+    NameInUse { object: String },
+}
+
+/// An object of the archive, compared with the cluster.
+struct Compared<'a> {
+    difference: AclDifference,
+    is_same: bool,
+    is_name_in_use: bool,
+    write: AclWrite<'a>,
+}
+
+/// Returns the objects of the archive. Tokens come last, after the policies and roles that may restrict them.
+fn compare<'a>(archive: &'a View, here: &View, now_ms: u64) -> Result<Vec<Compared<'a>>, StateError> {
+    let difference =
+        |object, description: &str, missing| AclDifference { object, description: description.to_owned(), missing };
+    let mut all = Vec::new();
+    for policy in archive.acl_policies()?.into_iter().map(|row| row.value) {
+        let known = here.acl_policy(&policy.id)?;
+        all.push(Compared {
+            difference: difference(format!("policy:{}", policy.name), policy.description, known.is_none()),
+            is_same: known.is_some_and(|known| known.value == policy),
+            is_name_in_use: here.acl_policy_named(policy.name)?.is_some_and(|id| id != policy.id),
+            write: AclWrite::Policy(policy),
+        });
+    }
+    for role in archive.acl_roles()?.into_iter().map(|row| row.value) {
+        let known = here.acl_role(&role.id)?;
+        all.push(Compared {
+            difference: difference(format!("role:{}", role.name), role.description, known.is_none()),
+            is_same: known.is_some_and(|known| known.value == role),
+            is_name_in_use: here.acl_role_named(role.name)?.is_some_and(|id| id != role.id),
+            write: AclWrite::Role(role),
+        });
+    }
+    let is_of_other = archive.cluster_id()? != here.cluster_id()?;
+    let is_lasting = |token: &AclToken<'_>| token.method.is_empty() && !(1..=now_ms).contains(&token.expires_ms);
+    for token in archive.acl_tokens()?.into_iter().map(|row| row.value).filter(is_lasting) {
+        let known = here.acl_token(&token.accessor)?;
+        let accessor = uuid::Uuid::from_bytes(token.accessor);
+        // Only the cluster that has sealed the copy of the secret can open it.
+        let sealed = if is_of_other { &[] } else { token.sealed };
+        all.push(Compared {
+            difference: difference(format!("token:{accessor}"), token.description, known.is_none()),
+            is_same: known.is_some_and(|known| token == AclToken { sealed: token.sealed, ..known.value }),
+            is_name_in_use: false,
+            write: AclWrite::Token(AclToken { sealed, ..token }),
+        });
+    }
+    Ok(all)
+}
+
+/// Returns the objects of the archive that are missing or different here.
+pub fn acl_differences(archive: &View, here: &View, now_ms: u64) -> Result<Vec<AclDifference>, StateError> {
+    Ok(compare(archive, here, now_ms)?.into_iter().filter(|it| !it.is_same).map(|it| it.difference).collect())
+}
+
+/// The objects to restore, after all of them were checked.
+#[derive(Debug, Default)]
+pub struct AclSelection {
+    pub differences: Vec<AclDifference>,
+    changes: Vec<Change>,
+}
+
+impl AclSelection {
+    /// Selects the objects with these names, as in [`AclDifference::object`].
+    pub fn of(archive: &View, here: &View, names: &[String], now_ms: u64) -> Result<AclSelection, SelectError> {
+        let mut named = compare(archive, here, now_ms)?;
+        named.retain(|it| names.contains(&it.difference.object));
+        if let Some(name) = names.iter().find(|name| named.iter().all(|it| it.difference.object != **name)) {
+            return Err(SelectError::Unknown { object: name.clone() });
+        }
+        if !named.is_empty() && here.acl_mode()? == AclMode::Off {
+            return Err(SelectError::Off);
+        }
+        let mut selection = AclSelection::default();
+        for compared in named.into_iter().filter(|it| !it.is_same) {
+            if compared.is_name_in_use {
+                return Err(SelectError::NameInUse { object: compared.difference.object });
+            }
+            selection.changes.push(Change::of(&compared.write));
+            selection.differences.push(compared.difference);
+        }
+        Ok(selection)
+    }
+
+    /// Writes the objects in their order. After an interruption, the next selection contains the rest.
+    pub async fn restore(self, consensus: &Consensus) -> Result<(), RestoreError> {
+        for change in self.changes {
+            write(consensus, vec![change]).await?;
+        }
+        Ok(())
+    }
+}
