@@ -35,13 +35,9 @@ pub struct ArchiveFacts {
     /// The time at which the leader accepted the last command in it: RFC 3339, UTC; empty: before cluster version 3 commands have no times.
     #[serde(default)]
     pub until: String,
-    /// The name of the node that made the archive.
-    pub made_by: String,
-    /// The version of the program that made the archive.
-    pub version: String,
-    /// The name of the datacenter; `None`: the archive is of a version before 0.5.0, which did not record it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub datacenter: Option<String>,
+    /// The node that made the archive.
+    #[serde(flatten)]
+    pub maker: ArchiveMaker,
     /// The members of the cluster at that index.
     pub members: Vec<ArchivedMember>,
     /// The number of keys.
@@ -54,6 +50,18 @@ pub struct ArchiveFacts {
     pub plain_bytes: u64,
     /// The hash of the state. `cluster digest` prints the same hash for that index.
     pub digest: String,
+}
+
+/// The node that made an archive.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchiveMaker {
+    /// The name of the node that made the archive.
+    pub made_by: String,
+    /// The version of the program that made the archive.
+    pub version: String,
+    /// The name of the datacenter; `None`: the archive is of a version before 0.5.0, which did not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub datacenter: Option<String>,
 }
 
 /// Response header of `GET /v1/cluster/log`: [`SegmentFacts`] as JSON.

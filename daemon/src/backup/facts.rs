@@ -2,24 +2,29 @@
 
 use super::archive::{Archive, FORMAT, Made};
 use super::header::Header;
-use konsul_api::archive::ArchiveFacts;
+use konsul_api::archive::{ArchiveFacts, ArchiveMaker};
 use konsul_api::time::rfc3339;
 
 impl Archive {
     pub fn facts(&self) -> ArchiveFacts {
-        let facts = facts(&self.header, &self.id, &self.sha256, self.bytes(), self.until.wall_ms);
-        ArchiveFacts { datacenter: self.datacenter.clone(), ..facts }
+        facts(&self.header, &self.id, &self.sha256, self.bytes(), self.until.wall_ms, self.datacenter.clone())
     }
 }
 
 impl Made {
     pub fn facts(&self) -> ArchiveFacts {
-        let facts = facts(&self.header, &self.id, &self.sha256, self.bytes(), self.until.wall_ms);
-        ArchiveFacts { datacenter: self.datacenter.clone(), ..facts }
+        facts(&self.header, &self.id, &self.sha256, self.bytes(), self.until.wall_ms, self.datacenter.clone())
     }
 }
 
-fn facts(header: &Header, id: &[u8; 32], sha256: &[u8; 32], bytes: u64, until_ms: u64) -> ArchiveFacts {
+fn facts(
+    header: &Header,
+    id: &[u8; 32],
+    sha256: &[u8; 32],
+    bytes: u64,
+    until_ms: u64,
+    datacenter: Option<String>,
+) -> ArchiveFacts {
     ArchiveFacts {
         id: konsul_state::Digest(*id).to_string(),
         sha256: konsul_state::Digest(*sha256).to_string(),
@@ -30,9 +35,7 @@ fn facts(header: &Header, id: &[u8; 32], sha256: &[u8; 32], bytes: u64, until_ms
         term: header.last.committed_leader_id().term,
         created: rfc3339(header.created_ms),
         until: if until_ms == 0 { String::new() } else { rfc3339(until_ms) },
-        made_by: header.made_by.clone(),
-        version: header.version.clone(),
-        datacenter: None,
+        maker: ArchiveMaker { made_by: header.made_by.clone(), version: header.version.clone(), datacenter },
         members: header.members.clone(),
         keys: header.keys,
         records: header.records,

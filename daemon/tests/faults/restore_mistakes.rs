@@ -156,7 +156,9 @@ fn a_restore_names_deleted_policies_and_tokens_and_brings_back_only_the_chosen_o
     ends(node, &format!("{only} --dry-run"), 0, "Would restore these");
     ends(node, &format!("{only} --only app --yes"), REFUSED, "the archive has no app");
     ends(node, &format!("{only} --only policy:old --yes"), REFUSED, "rename or delete that one");
-    ends(node, &format!("--server http://{} --token {root} {only} --yes", node.http), 1, "only administrators");
+    let path = format!("/v1/cluster/archive/acl?only=policy:app&token={root}");
+    let remote = node.client().request("PUT", &path, &fs::read(&file).unwrap()).unwrap();
+    assert!(remote.status == 403 && remote.text().contains("only administrators"), "{remote}");
     assert_eq!(ask(node, &secret, "GET /v1/kv/a?raw", "").status, 403);
     ends(node, &format!("{only} --yes"), 0, "Restored these");
     assert_eq!(ask(node, &secret, "GET /v1/kv/a?raw", "").text(), "blue");

@@ -245,9 +245,9 @@ fn fields(facts: &ArchiveFacts) -> String {
     output::fields(&[
         ("Archive", facts.id.clone()),
         ("Cluster", format!("{}, epoch {}", facts.cluster_id, facts.epoch)),
-        ("Datacenter", facts.datacenter.clone().unwrap_or_else(|| "not recorded".to_owned())),
+        ("Datacenter", facts.maker.datacenter.clone().unwrap_or_else(|| "not recorded".to_owned())),
         ("Index", format!("{}, term {}", facts.index, facts.term)),
-        ("Created", format!("{} by {} ({})", facts.created, facts.made_by, facts.version)),
+        ("Created", format!("{} by {} ({})", facts.created, facts.maker.made_by, facts.maker.version)),
         ("Last write", if facts.until.is_empty() { "of an unknown time".to_owned() } else { facts.until.clone() }),
         ("Members", members.collect::<Vec<_>>().join(", ")),
         ("Keys", facts.keys.to_string()),

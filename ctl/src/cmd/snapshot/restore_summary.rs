@@ -23,7 +23,7 @@ pub(super) fn in_words(answer: &RestoreAnswer) -> String {
             objects(&answer.acl_not_restored)
         ));
     }
-    if answer.archive.datacenter.is_some() || answer.archive.cluster_id != answer.cluster_id {
+    if answer.archive.maker.datacenter.is_some() || answer.archive.cluster_id != answer.cluster_id {
         lines.extend(datacenter(&answer.archive, &answer.datacenter));
     }
     lines.join("\n")
@@ -38,7 +38,7 @@ pub(super) fn newest_write(archive: &ArchiveFacts) -> String {
 
 /// Warns if the datacenter had another name than `ours`, or may have had one. Servers before 0.5.0 leave `ours` empty.
 pub(super) fn datacenter(archive: &ArchiveFacts, ours: &str) -> Option<String> {
-    match archive.datacenter.as_deref() {
+    match archive.maker.datacenter.as_deref() {
         name if ours.is_empty() || name == Some(ours) => None,
         Some(name) => Some(format!(
             "The datacenter was {name}, and is {ours} here, so DNS names, ?dc= and policies with {name} do not work. To \

@@ -245,7 +245,7 @@ impl From<SelectError> for ApiError {
 /// Refuses access control of a datacenter with another name. Its policies for that name would stop applying, also those that deny.
 fn check_datacenter(facts: &ArchiveFacts, request: &ApiRequest<'_>) -> Result<(), ApiError> {
     let ours = request.datacenter;
-    match &facts.datacenter {
+    match &facts.maker.datacenter {
         Some(name) if name != ours && !request.query.has("allow-datacenter-change") => {
             Err(ApiError::conflict(format!(
                 "the archive is of the datacenter {name}, but this cluster is {ours}, so policies and DNS names for {name} \
