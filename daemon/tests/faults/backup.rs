@@ -49,7 +49,7 @@ fn an_archive_taken_on_a_follower_under_load_is_of_one_moment() {
     for (facts, bytes) in &archives {
         let verified = verify(&cluster.dir, bytes);
         assert_eq!((&verified.archive, &verified.digest), (facts, &facts.digest));
-        assert_eq!(facts.made_by, follower.name);
+        assert_eq!(facts.maker.made_by, follower.name);
         restore(follower, "", bytes);
         cluster.assert_digests_equal();
         for node in &cluster.nodes {
