@@ -108,24 +108,30 @@ groups:
           summary: "{{ $labels.cluster }} changed its leader {{ $value | humanize }} times in 15 minutes"
           description: "Each change stops writes for about a second. Usual causes: a slow disk, the network, or a host without free CPU time."
           runbook_url: file:///usr/share/konsul/runbooks/frequent-elections.md
+      - alert: KonsulNoProgress
+        expr: konsul_raft_progress_wait_seconds > 10
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "A log entry has waited for {{ $value | humanizeDuration }} on {{ $labels.node }} of {{ $labels.cluster }}"
+          description: "The node does not keep up. Its state is outdated, and the cluster cannot count on it. If it leads, writes wait."
+          runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
       - alert: KonsulReplicationLagHigh
         expr: |
-          max by (cluster, cluster_id, peer) (konsul_raft_replication_lag) > 1000
-            and max by (cluster, cluster_id, peer) (konsul_raft_replication_lag_seconds) > 10
+          max by (cluster, cluster_id, peer) (konsul_raft_replication_lag_seconds) > 10
+            unless max by (cluster, cluster_id, peer) (konsul_raft_last_contact_seconds) > 10
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.cluster }}: peer {{ $labels.peer }} is {{ $value }} entries behind"
-          description: "The peer has been more than 1000 entries and 10 s behind the leader for 2 minutes."
+          summary: "{{ $labels.cluster }}: peer {{ $labels.peer }} is {{ $value | humanizeDuration }} behind"
+          description: "The peer has been more than 10 s behind the leader for 2 minutes."
           runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
       - alert: KonsulReplicationStuck
-        expr: |
-          max by (cluster, cluster_id, peer) (konsul_raft_replication_lag) > 1000
-            and max by (cluster, cluster_id, peer) (konsul_raft_replication_lag_seconds) > 10
+        expr: max by (cluster, cluster_id, peer) (konsul_raft_replication_lag_seconds) > 10
         for: 10m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.cluster }}: peer {{ $labels.peer }} does not catch up, {{ $value }} entries behind"
+          summary: "{{ $labels.cluster }}: peer {{ $labels.peer }} does not catch up, {{ $value | humanizeDuration }} behind"
           description: "The peer has been behind for 10 minutes. It cannot take over if the leader fails."
           runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
       - alert: KonsulFollowerCannotCatchUp
@@ -148,12 +154,12 @@ groups:
           runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
       - alert: KonsulPeerRttHigh
         expr: |
-          histogram_quantile(0.99, sum by (cluster, cluster_id, peer, le) (rate(konsul_raft_peer_rtt_seconds_bucket[5m]))) > 0.15
+          histogram_quantile(0.99, sum by (cluster, cluster_id, peer, le) (rate(konsul_raft_peer_rtt_seconds_bucket[5m]))) > 0.26
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.cluster }}: a heartbeat to peer {{ $labels.peer }} takes {{ $value | humanizeDuration }}"
-          description: "One heartbeat in a hundred has a round-trip time above 150 ms. Slower ones cause elections."
+          description: "One heartbeat in a hundred has a round-trip time above 260 ms. Slower ones cause elections."
           runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
       - alert: KonsulClockSkew
         expr: |

@@ -186,6 +186,8 @@ OPERATIONS = {
               query(f"increase(konsul_raft_elections_total{{{N}}}[15m])", "{{node}} {{outcome}}"),
               runbook="frequent-elections"),
         row("Load"),
+        graph("Wait of the oldest entry", "Until it is applied, and on the leader committed. A steady rise means no progress.",
+              query(f"konsul_raft_progress_wait_seconds{{{N}}}"), unit="s", runbook="replication-lag"),
         graph("Committed, not yet applied", "If it keeps growing, applying is the bottleneck.",
               query(f"konsul_raft_fsm_pending{{{N}}}")),
         graph("Bytes of proposals in flight", "At raft.inflight_bytes_max clients get 429.",

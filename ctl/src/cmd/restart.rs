@@ -51,6 +51,15 @@ enum Judgement {
     Unheard(Verdict),
 }
 
+/// What another voter must have shown since the check began.
+#[derive(Debug, Clone, Copy)]
+struct Evidence {
+    /// It has answered the leader within this time.
+    waited: Duration,
+    /// It has stored the log up to this index.
+    index: u64,
+}
+
 /// The verdict and its reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 struct Verdict {
@@ -120,26 +129,29 @@ async fn of_agent(context: &Context) -> Option<Verdict> {
 }
 
 /// Checks the remaining majority. The leader must have heard from its nodes after the check began, because it does not know yet of a node
-/// that died a moment ago.
+/// that died a moment ago. They must also have stored the entries of that time: in an idle cluster, only the entry of the restart lock shows
+/// that their disks work.
 async fn look(context: &Context) -> anyhow::Result<Verdict> {
     let began = Instant::now();
+    let mut first_index = None;
     loop {
         let waited = began.elapsed();
-        match look_once(context, waited).await? {
+        let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
+        let index = *first_index.get_or_insert(status.node.last_log_index);
+        match look_once(context, &status, Evidence { waited, index }).await? {
             Judgement::Unheard(_) if waited < HEARD_WITHIN => tokio::time::sleep(TOLD_LATE / 2).await,
             Judgement::Sure(verdict) | Judgement::Unheard(verdict) => return Ok(verdict),
         }
     }
 }
 
-async fn look_once(context: &Context, waited: Duration) -> anyhow::Result<Judgement> {
-    let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
+async fn look_once(context: &Context, status: &ClusterStatus, needed: Evidence) -> anyhow::Result<Judgement> {
     // The health comes from the leader, because only the leader knows which nodes answer.
     if status.members.is_empty() {
-        return Ok(judge(&status, None, waited));
+        return Ok(judge(status, None, needed));
     }
     match autopilot::health(&context.client).await {
-        Ok(health) => Ok(judge(&status, health.servers.as_deref(), waited)),
+        Ok(health) => Ok(judge(status, health.servers.as_deref(), needed)),
         Err(error) => {
             let is_leaderless = error.is_leaderless();
             let reason = match error {
@@ -152,8 +164,8 @@ async fn look_once(context: &Context, waited: Duration) -> anyhow::Result<Judgem
 }
 
 /// Decides by the node's own status and the leader's report. `None` means that the leader is new and has no report yet. A node does not
-/// count if the leader has not heard from it within the time `waited`.
-fn judge(status: &ClusterStatus, servers: Option<&[ServerHealth]>, waited: Duration) -> Judgement {
+/// count without the `needed` evidence.
+fn judge(status: &ClusterStatus, servers: Option<&[ServerHealth]>, needed: Evidence) -> Judgement {
     let name = &status.node.name;
     let voters = status.members.iter().filter(|member| member.voter).count();
     let is_leader = status.leader.as_ref().is_some_and(|leader| leader.id == status.node.id);
@@ -184,7 +196,8 @@ fn judge(status: &ClusterStatus, servers: Option<&[ServerHealth]>, waited: Durat
     let others = servers.iter().filter(|server| server.voter && server.name != *name);
     let (well, unwell): (Vec<_>, Vec<_>) = others.partition(|server| server.healthy);
     let majority = majority(voters);
-    let (heard, unheard): (Vec<_>, Vec<_>) = well.iter().partition(|server| is_heard(server, waited));
+    let (heard, unheard): (Vec<_>, Vec<_>) =
+        well.iter().partition(|server| is_heard(server, needed.waited) && server.last_index >= needed.index);
     if heard.len() >= majority {
         return sure(true, format!("{} of {voters} voters are healthy without {name}", heard.len()));
     }
@@ -267,7 +280,7 @@ mod tests {
         };
         let servers: Vec<_> = nodes.iter().enumerate().map(server).collect();
         let servers: Vec<ServerHealth> = serde_json::from_value(json!(servers)).expect("servers");
-        judge(&serde_json::from_value(status).expect("status"), Some(&servers), waited)
+        judge(&serde_json::from_value(status).expect("status"), Some(&servers), Evidence { waited, index: 0 })
     }
 
     #[test]
@@ -337,7 +350,8 @@ mod tests {
                                  "voter": true, "lag": null, "last_contact_ms": null });
             status.members.push(serde_json::from_value(member).expect("member"));
         }
-        let Judgement::Sure(verdict) = judge(&status, None, Duration::from_secs(1)) else {
+        let Judgement::Sure(verdict) = judge(&status, None, Evidence { waited: Duration::from_secs(1), index: 0 })
+        else {
             panic!("there is nothing to wait for")
         };
         assert!(!verdict.can_restart);

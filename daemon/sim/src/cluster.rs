@@ -10,7 +10,7 @@ use crate::sessions;
 use crate::types::{now, sleep, spawn};
 use futures_util::future::{join, join_all};
 use konsul_replication::peer::Disks;
-use konsul_replication::raft::{RaftConfig, Timing};
+use konsul_replication::raft::{QuorumContact, RaftConfig, Timing};
 use konsul_replication::raft_types::NodeInfo;
 use openraft::{Config, ServerState};
 use openraft_rt::WatchReceiver;
@@ -159,6 +159,7 @@ impl Cluster {
         let raft = Raft::build(id, Arc::clone(&self.config), sender, log, machine.clone()).await;
         let raft = raft.map_err(|error| format!("node {id}: {error}"))?;
         raft.run();
+        spawn(gate_heartbeats(raft.clone(), self.mutant));
         let node = Node { raft: raft.clone(), life, votes_from: now() + LEASE, disks: disks.clone(), disk, patience };
         self.network.plug_in(id, node);
         self.oracle.see(Event::Fault(format!("node {id} starts")));
@@ -220,5 +221,24 @@ async fn watch(node: u64, raft: &Raft, oracle: &Oracle) {
         if metrics.changed().await.is_err() {
             return;
         }
+    }
+}
+
+/// Silences this node while it leads without contact to a majority, as konsuld does. Ends with its Raft core.
+async fn gate_heartbeats(raft: Raft, mutant: Mutant) {
+    let mut contact = QuorumContact::new(LEASE);
+    loop {
+        sleep(LEASE / 8).await;
+        let metrics = raft.metrics().borrow_watched().clone();
+        if metrics.running_state.is_err() || metrics.state == ServerState::Shutdown {
+            return;
+        }
+        let leads = metrics.state == ServerState::Leader;
+        let acked = metrics.last_quorum_acked.map(|at| *at);
+        if leads {
+            let seen = acked.filter(|_| mutant == Mutant::SilentWithoutLease).unwrap_or_else(now);
+            contact.observe(metrics.current_term, acked, seen);
+        }
+        raft.runtime_config().heartbeat(!leads || contact.sends_heartbeats(now()));
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::disk_rollback;
+use crate::distance;
 use crate::event::Event;
 use crate::slow_disks;
 use crate::types::{now, sleep};
@@ -28,6 +29,10 @@ pub enum Faults {
     AllOnSlowDisks,
     /// Flushes take up to 2 s. The leader has to stay, and to be replaced in time when it is killed or hands over.
     SlowDisks,
+    /// All of them, while round trips take up to 600 ms, so that many responses arrive late.
+    AllAtDistance,
+    /// An idle cluster with round trips of up to 200 ms. The leader has to stay, and to be replaced in time when it is killed.
+    Distance,
 }
 
 /// Injects and repairs faults for the given time.
@@ -48,6 +53,11 @@ pub(crate) async fn go_on(
                 sleep(flush * rng.random_range(0..8)).await;
                 one(cluster, rng, transfers).await?;
             }
+            Faults::AllAtDistance => {
+                distance::spread(cluster, rng, &[0, 0, 70, 70, 150, 300, 600]);
+                one(cluster, rng, transfers).await?;
+            }
+            Faults::Distance => distance::replace_leader(cluster, rng).await?,
             Faults::SlowDisks => slow_disks::replace_leader(cluster, rng, transfers).await,
         }
         for id in cluster.ids() {

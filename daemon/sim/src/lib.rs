@@ -13,6 +13,7 @@ mod clients;
 mod cluster;
 mod disk;
 mod disk_rollback;
+mod distance;
 mod event;
 mod faults;
 mod invariants;
@@ -70,19 +71,22 @@ async fn simulate(seed: u64, Options { time, faults, mutant }: Options) -> Resul
     let transfers = rng.random_bool(0.5);
     let cluster = Cluster::new(nodes, Network::new(rng.random(), mutant), oracle.clone(), mutant)?;
     cluster.form().await?;
-    let clients = Clients::new(cluster.clone(), CLIENTS, !transfers);
-    for client in 0..CLIENTS {
+    // Each write would also renew the lease.
+    let is_idle = faults == Faults::Distance;
+    let client_count = if is_idle { 0 } else { CLIENTS };
+    let clients = Clients::new(cluster.clone(), client_count, !transfers);
+    for client in 0..client_count {
         types::spawn(clients.clone().run(client, rng.random()));
     }
     // Other mutants have their own invariants, which must detect them first.
-    let lockers = if matches!(mutant, Mutant::None | Mutant::RenewsUnasked) { LOCKERS } else { 0 };
+    let lockers = if !is_idle && matches!(mutant, Mutant::None | Mutant::RenewsUnasked) { LOCKERS } else { 0 };
     for _ in 0..lockers {
         types::spawn(lockers::run(clients.clone(), rng.random()));
     }
-    if matches!(mutant, Mutant::None | Mutant::JudgesOnce | Mutant::TrustsOff) {
+    if !is_idle && matches!(mutant, Mutant::None | Mutant::JudgesOnce | Mutant::TrustsOff) {
         types::spawn(token_clients::run(clients.clone(), rng.random()));
     }
-    if matches!(mutant, Mutant::None | Mutant::SharesIndexes) {
+    if !is_idle && matches!(mutant, Mutant::None | Mutant::SharesIndexes) {
         types::spawn(rivals::run(clients.clone(), rng.random()));
     }
     faults::go_on(&cluster, &mut rng, (faults, time), transfers).await?;

@@ -30,6 +30,10 @@ pub enum Mutant {
     Impatient,
     /// A heartbeat is answered only after the flush of earlier entries.
     HeartbeatsWait,
+    /// The response to a heartbeat is ignored once the next heartbeat is due.
+    DropsLateHeartbeats,
+    /// A leader sends no heartbeats during a gap of its lease.
+    SilentWithoutLease,
     /// No leader is elected after the first fault.
     NeverElects,
 }

@@ -6,7 +6,7 @@ use crate::mutant::Mutant;
 use crate::types::{Patience, Records, SimTypes, Vote, now, sleep};
 use konsul_replication::peer::{DiskState, Disks};
 use konsul_replication::raft::slow_flush;
-use konsul_replication::raft_types::{FLUSH_MAX, NodeInfo, VOTE_TIMEOUT};
+use konsul_replication::raft_types::{FLUSH_MAX, NodeInfo, RESPONSE_TIMEOUT_MIN, VOTE_TIMEOUT};
 use openraft::OptionalSend;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
@@ -56,6 +56,8 @@ struct Inner {
     slow: BTreeSet<(u64, u64)>,
     /// The number of lost messages per thousand.
     lost: u32,
+    /// The time that distance adds to each round trip.
+    round_trip: Duration,
     /// Pairs of lives that have exchanged messages. With their first message they also exchange their memories of each other's
     /// disks.
     greeted: BTreeSet<[(u64, u64); 2]>,
@@ -76,6 +78,7 @@ impl Network {
             cut: BTreeSet::new(),
             slow: BTreeSet::new(),
             lost: 0,
+            round_trip: Duration::ZERO,
             greeted: BTreeSet::new(),
         };
         Network { inner: Arc::new(Mutex::new(inner)), mutant }
@@ -106,18 +109,23 @@ impl Network {
         self.lock().lost = of_a_thousand;
     }
 
+    pub(crate) fn set_round_trip(&self, round_trip: Duration) {
+        self.lock().round_trip = round_trip;
+    }
+
     pub(crate) fn heal(&self) {
         let mut inner = self.lock();
         inner.cut.clear();
         inner.slow.clear();
         inner.lost = 0;
+        inner.round_trip = Duration::ZERO;
     }
 
     /// Returns the latency of a message, or `None` if it is lost.
     fn delay(&self, from: u64, to: u64) -> Option<Duration> {
         let mut inner = self.lock();
         let range = if inner.slow.contains(&(from, to)) { SLOW_US } else { LATENCY_US };
-        let delay = Duration::from_micros(inner.rng.random_range(range));
+        let delay = Duration::from_micros(inner.rng.random_range(range)) + inner.round_trip / 2;
         let lost = inner.lost > 0 && inner.rng.random_range(0..1000) < inner.lost;
         (!lost && !inner.cut.contains(&(from, to))).then_some(delay)
     }
@@ -234,7 +242,9 @@ impl RaftNetworkV2<SimTypes> for Client {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<SimTypes>, RpcError> {
         let (vote, last) = (rpc.vote.leader_id, rpc.entries.last().map(|entry| entry.log_id).max(rpc.prev_log_id));
-        let slow = if rpc.entries.is_empty() { Duration::ZERO } else { FLUSH_MAX };
+        let drops_late = self.sender.network.mutant == Mutant::DropsLateHeartbeats;
+        let late = if drops_late { Duration::ZERO } else { RESPONSE_TIMEOUT_MIN };
+        let slow = if rpc.entries.is_empty() { late } else { FLUSH_MAX };
         let answers_early = self.sender.network.mutant != Mutant::HeartbeatsWait;
         let serve = |node: Node| async move {
             node.undamaged()?;
@@ -277,7 +287,7 @@ impl RaftNetworkV2<SimTypes> for Client {
             node.patience.allow_pre_vote()?;
             node.raft.pre_vote(rpc).await.map_err(|e| e.to_string())
         };
-        self.ask(&option, Duration::ZERO, serve).await
+        self.ask(&option, RESPONSE_TIMEOUT_MIN, serve).await
     }
 
     async fn transfer_leader(

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(50);
 /// A new leader has committed a write after this time and [`FLUSHES`] flushes.
-const ELECTION: Duration = Duration::from_secs(5);
+pub(crate) const ELECTION: Duration = Duration::from_secs(5);
 const FLUSHES: u32 = 10;
 /// How often the lease of a leader is checked before it is replaced.
 const LOOKS: u32 = 100;
@@ -59,7 +59,7 @@ pub(crate) async fn replace_leader(cluster: &Cluster, rng: &mut StdRng, transfer
 }
 
 /// Waits until a node other than `not` has committed a write as the leader.
-async fn writing_leader(cluster: &Cluster, not: Option<u64>, limit: Duration) -> Option<Running> {
+pub(crate) async fn writing_leader(cluster: &Cluster, not: Option<u64>, limit: Duration) -> Option<Running> {
     let until = now() + limit;
     while now() < until {
         for node in cluster.running().into_iter().filter(|node| node.leads() && Some(node.id) != not) {

@@ -81,6 +81,35 @@ fn a_node_that_takes_a_slow_disk_for_a_failure_is_caught() {
     }
 }
 
+fn at_distance(seed: u64, faults: Faults, mutant: Mutant) -> Report {
+    run(seed, Options { time: Duration::from_secs(40), faults, mutant }).unwrap()
+}
+
+#[test]
+fn distant_voters_keep_their_leader_and_late_responses_do_not_weaken_the_lease() {
+    for faults in [Faults::Distance, Faults::AllAtDistance] {
+        for seed in 1..=SEEDS / 2 {
+            let report = at_distance(seed, faults, Mutant::None);
+            assert!(
+                report.violation.is_none(),
+                "{faults:?} {seed}: {:?}\n{}",
+                report.violation,
+                report.tail.join("\n")
+            );
+        }
+    }
+    let found = (1..=SEEDS).find_map(|seed| at_distance(seed, Faults::AllAtDistance, Mutant::ReadsUnasked).violation);
+    assert_eq!(found.map(|violation| violation.invariant), Some("reads_are_linearizable"), "a lease without an end");
+}
+
+#[test]
+fn a_leader_that_takes_distance_for_a_failure_is_caught() {
+    for mutant in [Mutant::DropsLateHeartbeats, Mutant::SilentWithoutLease] {
+        let found = (1..=SEEDS).find_map(|seed| at_distance(seed, Faults::Distance, mutant).violation);
+        assert_eq!(found.map(|violation| violation.what).as_deref(), Some("a distant leader stays"), "{mutant:?}");
+    }
+}
+
 #[test]
 fn a_run_with_the_same_seed_is_the_same_again() {
     assert_eq!(simulated(7, Mutant::None), simulated(7, Mutant::None));

@@ -379,7 +379,7 @@ keys! {
     DNS_ONLY_PASSING: bool = key("dns.only_passing", Kind::Flag, "false",
         &["Leave out instances with a check that warns. Those with a critical check are always left out."]),
     DNS_MAX_STALE: Duration = key("dns.max_stale", millis(0, 366 * 24 * 3_600_000), "\"0s\"",
-        &["A node without contact to a leader for longer than this answers with SERVFAIL. \"0s\": it always answers with what",
+        &["A node whose state may be outdated by more than this answers with SERVFAIL. \"0s\": it always answers with what",
           "it knows."]),
     DNS_UDP_ANSWERS_MAX: usize = key("dns.udp_answers_max", count(0, 4_096), "3",
         &["Maximum number of answers over UDP to a client without EDNS. 0 = as many as fit into 512 bytes."]),

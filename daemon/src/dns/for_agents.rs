@@ -186,7 +186,7 @@ impl Worker {
         Source {
             state,
             has_leader: contact.known_leader,
-            lag_ms: millis(contact.since_heard.unwrap_or_default()),
+            lag_ms: millis(contact.age),
             max_stale_ms: resolver.config.max_stale.map(millis),
         }
     }

@@ -69,7 +69,7 @@ impl Resolver {
     }
 
     fn is_too_old(&self, consensus: &Consensus) -> bool {
-        self.config.max_stale.is_some_and(|max| consensus.contact().since_heard.is_none_or(|since| since > max))
+        self.config.max_stale.is_some_and(|max| !consensus.contact().is_within(max))
     }
 
     /// Returns the reply to a query of a client on this host, and the index of a state that has this answer: as far as it is known, the earliest one.

@@ -212,7 +212,7 @@ fn is_followed_family(route: &Route) -> bool {
 /// Returns the consistency that a client asks for, if the data of this host has this age.
 fn consistency(agent: &AgentNode, request: &ApiRequest<'_>, options: ReadOptions, age: Duration) -> Consistency {
     let default = if request.query.has("cached") { Consistency::Stale } else { agent.host.config.default_consistency };
-    options.consistency(default, || Contact { known_leader: false, is_leader: false, since_heard: Some(age) })
+    options.consistency(default, || Contact::aged(false, age))
 }
 
 /// Sends a read for several clients. A long answer is not shared.

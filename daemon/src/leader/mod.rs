@@ -8,8 +8,8 @@ mod agents;
 mod autopilot;
 mod ca;
 mod comparison;
-mod disk_handover;
 mod expiry;
+mod handover;
 mod history;
 mod members;
 mod reaper;
@@ -79,7 +79,7 @@ impl LeaderTerm {
         term.tasks.spawn(comparison::run(term.deps.clone(), term.stop.clone()));
         term.tasks.spawn(sessions::run(term.deps.clone(), term.term, term.stop.clone()));
         term.tasks.spawn(services::run(term.deps.clone(), term.stop.clone()));
-        term.tasks.spawn(disk_handover::run(term.deps.consensus.clone(), term.stop.clone()));
+        term.tasks.spawn(handover::run(term.deps.consensus.clone(), term.stop.clone()));
         term.tasks.spawn(history::run(term.deps.consensus.clone(), term.stop.clone()));
         term.tasks.spawn(expiry::run(term.deps.clone(), term.stop.clone()));
         if let Some(authority) = term.deps.authority.clone() {

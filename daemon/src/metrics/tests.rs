@@ -79,6 +79,7 @@ const NAMES: &[&str] = &[
     "konsul_raft_elections counter",
     "konsul_raft_fenced gauge",
     "konsul_raft_fsm_pending gauge",
+    "konsul_raft_progress_wait_seconds gauge",
     "konsul_raft_group_commands histogram",
     "konsul_raft_has_quorum gauge",
     "konsul_raft_inflight_bytes gauge",

@@ -1,24 +1,32 @@
-//! Disks that are full or stalled, and a state that has reached its size limit.
+//! Members without progress, the disks that explain that, and a state that has reached its size limit.
 
 use super::cluster::member_id;
-use crate::raft::DiskReport;
+use crate::raft::MemberFault;
 use konsul_api::cluster::ClusterStatus;
 use konsul_api::problems::{Explanation, Problem, Reason, Severity};
 use std::collections::BTreeMap;
 
-/// Adds the disks. Their members soon fall silent or behind, too, and then the disk is the better description of that problem.
-pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, disks: &BTreeMap<String, DiskReport>) {
-    for (name, disk) in disks {
+/// Adds the faults that members report of themselves. Such a member is also silent or behind, and its report is the better description.
+pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, faults: &BTreeMap<String, MemberFault>) {
+    for (name, fault) in faults {
+        let disk = |condition| format!("the disk of {name} is {condition}");
+        let (text, writes, cause, reason) = match fault {
+            MemberFault::DiskFull => (disk("full"), "fail", String::new(), Reason::DiskFull),
+            MemberFault::DiskReadOnly => (disk("read-only"), "fail", String::new(), Reason::DiskReadOnly),
+            MemberFault::DiskStalled(stall) => (disk("stalled"), "wait", stall.clone(), Reason::DiskStalled),
+            // No member makes progress without a leader.
+            MemberFault::NoProgress(_) if status.leader.is_none() => continue,
+            MemberFault::NoProgress(progress) => {
+                let cause = progress.stall().unwrap_or_default();
+                (format!("the member {name} does not keep up"), "wait", cause, Reason::NoProgress)
+            }
+        };
         let id = member_id(name);
         let silent = found.iter().position(|problem| problem.id == id).map(|at| found.remove(at));
-        let (fault, writes, cause, reason) = match disk {
-            DiskReport::Full => ("full", "fail", String::new(), Reason::DiskFull),
-            DiskReport::Stalled(stall) => ("stalled", "wait", stall.clone(), Reason::DiskStalled),
-        };
         let (severity, text) = if status.leader.as_ref().is_some_and(|leader| leader.name == *name) {
-            (Severity::Critical, format!("the disk of {name} is {fault}, so writes {writes}"))
+            (Severity::Critical, format!("{text}, so writes {writes}"))
         } else {
-            (Severity::Warning, format!("the disk of {name} is {fault}"))
+            (Severity::Warning, text)
         };
         found.push(Problem {
             name: name.clone(),
@@ -44,7 +52,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    fn found(states: &[&str], left: u32, member: &str, disk: DiskReport) -> Vec<Problem> {
+    fn found(states: &[&str], left: u32, member: &str, disk: MemberFault) -> Vec<Problem> {
         let status = status(states, left, true);
         let mut found = members(&status, &BTreeSet::new(), &BTreeSet::new(), 0);
         name(&mut found, &status, &BTreeMap::from([(member.to_owned(), disk)]));
@@ -57,7 +65,7 @@ mod tests {
 
     #[test]
     fn a_stalled_disk_is_named_whether_or_not_its_member_answers() {
-        let stalled = || DiskReport::Stalled("a write waits".to_owned());
+        let stalled = || MemberFault::DiskStalled("a write waits".to_owned());
         let of_leader = found(&["alive"], 0, "n1", stalled());
         assert_eq!(texts(&of_leader), [("the disk of n1 is stalled, so writes wait", Severity::Critical)]);
         let of_silent = found(&["alive", "alive", "down"], 0, "n3", stalled());
@@ -68,7 +76,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_critical_only_on_the_leader() {
-        let full = |member| found(&["alive"; 3], 1, member, DiskReport::Full);
+        let full = |member| found(&["alive"; 3], 1, member, MemberFault::DiskFull);
         assert_eq!(texts(&full("n1")), [("the disk of n1 is full, so writes fail", Severity::Critical)]);
         assert_eq!(texts(&full("n2")), [("the disk of n2 is full", Severity::Warning)]);
     }

@@ -19,7 +19,7 @@ mod two_voters;
 use crate::acl::{Guard, Sight, shown_mode};
 use crate::backup::{Done, Reported, failures};
 use crate::cluster::datacenter::MemberDatacenter;
-use crate::raft::DiskReport;
+use crate::raft::MemberFault;
 use answer::{Answer, Gaps, SERVICES};
 use cluster::Times;
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
@@ -39,7 +39,7 @@ pub(crate) const PROBLEMS_MAX: usize = 100;
 pub(crate) struct Facts {
     pub(crate) status: ClusterStatus,
     /// The members with a full or stalled disk, by name.
-    pub(crate) disks: BTreeMap<String, DiskReport>,
+    pub(crate) disks: BTreeMap<String, MemberFault>,
     /// The description of a state that has reached its size limit.
     pub(crate) full_state: Option<String>,
     pub(crate) certificates: Certificates,

@@ -73,7 +73,7 @@ impl Upstream {
     }
 
     /// Asks a server that is not in use. Returns `None` if it does not answer. `kept`: the connection of the last question.
-    async fn has_leader(&self, server: &str, kept: &mut Option<Connection>) -> Option<bool> {
+    pub(super) async fn has_leader(&self, server: &str, kept: &mut Option<Connection>) -> Option<bool> {
         let mut connection = match kept.take() {
             Some(connection) => connection,
             None => self.connect(server, Purpose::Others).await.ok()?,

@@ -33,11 +33,14 @@ impl Upstream {
         }
     }
 
+    /// Returns the time to connect. A server without a leader has none, so that this host does not return to one that it had to leave.
     async fn measured(&self, server: String) -> (String, Option<Duration>) {
         let began = Instant::now();
         let connected = timeout(CONNECT_MAX, self.connect(&server, Purpose::Others)).await;
-        let time = connected.is_ok_and(|connected| connected.is_ok()).then(|| began.elapsed());
-        (server, time)
+        let time = began.elapsed();
+        let Ok(Ok(connection)) = connected else { return (server, None) };
+        let has_leader = timeout(CONNECT_MAX, Box::pin(self.has_leader(&server, &mut Some(connection)))).await;
+        (server, (has_leader == Ok(Some(true))).then_some(time))
     }
 }
 

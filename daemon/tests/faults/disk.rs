@@ -3,7 +3,7 @@
 use crate::support::cluster::Disk;
 use crate::support::wait::so;
 use crate::support::workload::read_all;
-use crate::support::{Cluster, Node, Options, Writers, ask, check_writes, konsulctl, mount, skip, wait_until};
+use crate::support::{Cluster, Node, Options, Writers, agents, ask, check_writes, konsulctl, mount, skip, wait_until};
 use serde_json::Value;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -17,7 +17,7 @@ fn fill(node: &Node, left: u64) {
 }
 
 /// Extends this file until so many bytes are left on its disk.
-fn fill_with(filler: &Path, left: u64) {
+pub(crate) fn fill_with(filler: &Path, left: u64) {
     let mut file = OpenOptions::new().create(true).append(true).open(filler).unwrap();
     let zeros = vec![0; 64 << 10];
     loop {
@@ -170,7 +170,7 @@ fn a_leader_with_a_frozen_disk_hands_over_and_its_disk_is_named() {
         skip(&why);
         return;
     }
-    let cluster = Cluster::with(Options { nodes: 3, disk: Disk::Each(mount::ext4), ..Options::default() });
+    let cluster = agents::with_agent(Options { nodes: 3, disk: Disk::Each(mount::ext4), ..Options::default() });
     let storm = Writers::start(&cluster.addresses(), 3, "w");
     storm.wait_progress(20);
     let (leader, other) = (&cluster.nodes[cluster.leader()], &cluster.nodes[cluster.followers()[0]]);

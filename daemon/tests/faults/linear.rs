@@ -6,7 +6,9 @@ use crate::support::flood::flood;
 use crate::support::history::{Event, Op, Ret, Value, check};
 use crate::support::wait::so;
 use crate::support::workload::{PAUSE, outcome};
-use crate::support::{Cluster, Failed, Http, Options, Outcome, Reply, Timing, Writers, mount, net, skip, wait_until};
+use crate::support::{
+    Cluster, Failed, Http, Options, Outcome, Reply, Timing, Writers, agents, mount, net, skip, wait_until,
+};
 use konsul_api::kv::KvEntry;
 use konsul_api::session::SessionCreated;
 use rand::rngs::SmallRng;
@@ -279,7 +281,7 @@ fn a_recorded_history_is_linearizable() {
     if has_disks {
         faults.extend([Fault::SlowDisk, Fault::FrozenDisk, Fault::FailedCommit]);
     }
-    let cluster = Cluster::with(Options {
+    let cluster = agents::with_agent(Options {
         nodes: 3,
         raft: IMPATIENT,
         net: has_net,

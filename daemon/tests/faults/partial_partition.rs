@@ -4,7 +4,7 @@
 use crate::linear::Recording;
 use crate::support::wait::so;
 use crate::support::workload::{Written, check_order};
-use crate::support::{Cluster, Node, Options, Outcome, Timing, Writers, check_writes, net, skip, wait_until};
+use crate::support::{Cluster, Node, Options, Outcome, Timing, Writers, agents, check_writes, net, skip, wait_until};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use std::time::{Duration, Instant};
@@ -17,7 +17,13 @@ fn five() -> Option<Cluster> {
         skip(&why);
         return None;
     }
-    Some(Cluster::with(Options { nodes: 5, raft: IMPATIENT, net: true, timing: Timing::Lan, ..Options::default() }))
+    Some(agents::with_agent(Options {
+        nodes: 5,
+        raft: IMPATIENT,
+        net: true,
+        timing: Timing::Lan,
+        ..Options::default()
+    }))
 }
 
 impl Cluster {

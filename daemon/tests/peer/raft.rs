@@ -87,7 +87,8 @@ async fn a_late_answer_is_never_taken_for_the_next_one() {
     let soon = RPCOption::new(Duration::from_millis(100));
     let error = client.append_entries(append(HELD_TERM, Vec::new()), soon).await.unwrap_err();
     assert!(matches!(error, RPCError::Timeout(_)), "{error}");
-    server.handler.release.add_permits(1);
+    // The heartbeat was repeated four times.
+    server.handler.release.add_permits(5);
     let answer = client.append_entries(append(40, Vec::new()), option()).await.unwrap();
     assert_eq!(answer, AppendEntriesResponse::HigherVote(vote(41)));
     assert_eq!(server.handler.asked.load(Ordering::SeqCst), 1, "the connection is still the first");

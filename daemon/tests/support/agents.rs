@@ -1,6 +1,7 @@
 //! Clusters with agents, and the requests that tests send to them.
 
 use super::http::Reply;
+use super::net::Net;
 use super::node::ask;
 use super::wait::{so, uninterrupted, wait_until};
 use super::{Cluster, Node, Options, entered, konsulctl};
@@ -23,7 +24,11 @@ pub(crate) const NAME: &str = "web.service.consul.";
 
 /// Starts a cluster of servers, and prepares hosts that are in no cluster yet and have a port for DNS.
 pub(crate) fn servers(count: usize, hosts: usize) -> Cluster {
-    let cluster = entered(Options { nodes: count, spare: hosts, ..Options::default() });
+    servers_with(Options { nodes: count, spare: hosts, ..Options::default() })
+}
+
+fn servers_with(options: Options) -> Cluster {
+    let cluster = entered(options);
     for host in &cluster.spare {
         let dns = SocketAddr::new(host.http.ip(), DNS);
         host.replace_in_config("[http]\n", &format!("[dns]\nlisten = [\"{dns}\"]\n[http]\n"));
@@ -36,6 +41,13 @@ pub(crate) fn agents(count: usize, hosts: usize) -> Cluster {
     let cluster = servers(count, hosts);
     let token = token_of(&cluster.nodes[0]);
     cluster.spare.iter().for_each(|host| join(host, &token));
+    cluster
+}
+
+/// Starts a cluster with these options, and one agent.
+pub(crate) fn with_agent(options: Options) -> Cluster {
+    let cluster = servers_with(Options { spare: 1, ..options });
+    join(&cluster.spare[0], &token_of(&cluster.nodes[0]));
     cluster
 }
 
@@ -81,7 +93,8 @@ pub(crate) fn wait_status(server: &Node, host: &Node, check: &str, status: &str)
 pub(crate) fn addresses(host: &Node, name: &str) -> Result<Vec<String>, String> {
     let mut query = Message::new(4711, MessageType::Query, OpCode::Query);
     query.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
-    let socket = UdpSocket::bind((host.http.ip(), 0)).unwrap();
+    let own = if host.netns.is_some() { Net::here() } else { host.http.ip() };
+    let socket = UdpSocket::bind((own, 0)).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     socket.send_to(&query.to_vec().unwrap(), (host.http.ip(), DNS)).unwrap();
     let mut reply = [0; 512];

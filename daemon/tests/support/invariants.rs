@@ -1,4 +1,4 @@
-//! What has to hold during every fault of a minority: the others accept writes, and no node hides that clients fail.
+//! What has to hold during every fault of a minority: the others accept writes, an agent serves its clients, and no node hides that clients fail.
 
 use super::wait::{so, wait_before, wait_until};
 use super::{Cluster, Http, Node};
@@ -12,14 +12,17 @@ const ATTEMPT: Duration = Duration::from_secs(1);
 const PROBE: &str = "probe";
 
 impl Cluster {
-    /// Checks both invariants while the nodes at these positions have a fault, and all others are healthy.
+    /// Checks the invariants while the nodes at these positions have a fault, and all others are healthy.
     pub(crate) fn assert_invariants(&self, faulty: &[usize]) {
-        let healthy = self.but(faulty);
+        let mut healthy = self.but(faulty);
         let faulty: Vec<&Node> = faulty.iter().map(|at| &self.nodes[*at]).collect();
         assert!(healthy.len() > faulty.len(), "the invariants need a healthy majority");
         for node in &healthy {
             wait_until(&format!("a majority is healthy, so {} accepts a write", node.name), || accepts_write(node));
         }
+        let agent = self.spare.first().expect("the invariants need an agent");
+        wait_until("a majority is healthy, so the agent serves its clients", || serves(agent));
+        healthy.push(agent);
         wait_before(UNNOTICED_MAX, "all clients are served, or the headline names a problem", || {
             is_admitted(&healthy, &faulty).or_else(|hidden| {
                 faulty.iter().try_for_each(|node| serves(node)).map_err(|failure| format!("{failure}, but {hidden}"))

@@ -103,6 +103,18 @@ impl Net {
     pub(crate) fn cut(&self, ways: &[(usize, usize)]) {
         let rules: String =
             ways.iter().map(|(from, to)| format!("iifname \"p{from}\" oifname \"p{to}\" drop\n")).collect();
+        self.filter(&rules);
+    }
+
+    /// Drops packets of more than 1,400 bytes between this node and the others, as a wrong MTU does.
+    pub(crate) fn drop_large_packets(&self, node: usize) {
+        self.filter(
+            &["iifname", "oifname"].map(|side| format!("{side} \"p{node}\" meta length > 1400 drop\n")).concat(),
+        );
+    }
+
+    /// Replaces the rules for packets between nodes.
+    fn filter(&self, rules: &str) {
         self.nft(&format!(
             "{FORGET}table bridge part {{\nchain cut {{\ntype filter hook forward priority 0; policy accept;\n{rules}}}\n}}\n"
         ));

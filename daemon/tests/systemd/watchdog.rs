@@ -2,18 +2,13 @@
 
 use crate::launch::{Daemon, Manager, Service, threads};
 use crate::support::own_address;
+use crate::support::stopped_threads::StoppedThreads;
 use crate::support::wait::uninterrupted;
 use crate::support::{Http, mount, skip, wait_until};
-use nix::libc::{self, c_int, c_long};
-use nix::sys::ptrace;
-use nix::sys::wait::{WaitPidFlag, waitpid};
-use nix::unistd::Pid;
 use std::fs;
 use std::net::UdpSocket;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::mpsc;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// Equal to the value in the unit.
@@ -25,76 +20,6 @@ fn watched(manager: &Manager) -> Daemon {
     let daemon = manager.start(Service { args, environment, ..Service::default() });
     manager.messages_until(|message| message == "READY=1");
     daemon
-}
-
-/// Single threads that are stopped with ptrace, because nothing in the program can stop them. They continue when this value is dropped: the
-/// kernel releases traced threads when their tracer thread ends.
-struct Frozen {
-    release: Option<mpsc::Sender<()>>,
-    tracer: Option<JoinHandle<()>>,
-}
-
-impl Frozen {
-    /// Stops the threads at a moment when all of them wait for work. A thread that is stopped while it holds a lock would block others,
-    /// possibly the one that reports to the service manager. That would end the node as well, but later.
-    fn freeze(process: i32, threads: Vec<i32>) -> Frozen {
-        let (release, released) = mpsc::channel::<()>();
-        let (tell, told) = mpsc::channel();
-        let tracer = std::thread::spawn(move || {
-            for &thread in &threads {
-                ptrace::seize(Pid::from_raw(thread), ptrace::Options::empty()).unwrap();
-            }
-            wait_until("all of them wait for work", || {
-                for &thread in &threads {
-                    ptrace::interrupt(Pid::from_raw(thread)).unwrap();
-                    waitpid(Pid::from_raw(thread), Some(WaitPidFlag::__WALL)).unwrap();
-                }
-                let busy: Vec<i32> = threads.iter().copied().filter(|thread| !waits(process, *thread)).collect();
-                if busy.is_empty() {
-                    return Ok(());
-                }
-                for &thread in &threads {
-                    ptrace::cont(Pid::from_raw(thread), None).unwrap();
-                }
-                Err(format!("{busy:?} do something"))
-            });
-            tell.send(()).unwrap();
-            // The call fails when the other end is dropped.
-            assert!(released.recv().is_err());
-        });
-        told.recv().expect("the threads can be stopped");
-        Frozen { release: Some(release), tracer: Some(tracer) }
-    }
-}
-
-/// Returns whether a stopped thread was interrupted while it waited for an event or another thread. A thread that wakes another one is in
-/// the same system call, but holds the lock of their channel.
-fn waits(process: i32, thread: i32) -> bool {
-    const FOR_EVENTS: &[c_long] = &[
-        libc::SYS_epoll_pwait,
-        #[cfg(target_arch = "x86_64")]
-        libc::SYS_epoll_wait,
-        // A wait with a timeout that was interrupted before.
-        libc::SYS_restart_syscall,
-    ];
-    let call = fs::read_to_string(format!("/proc/{process}/task/{thread}/syscall")).unwrap();
-    // The line contains the number of the system call, then its arguments in hexadecimal. A thread outside a system call has no number.
-    let mut words = call.split_whitespace();
-    let Some(number) = words.next().and_then(|number| number.parse::<c_long>().ok()) else { return false };
-    let operation = words.nth(1).and_then(|word| c_int::from_str_radix(word.trim_start_matches("0x"), 16).ok());
-    let for_another =
-        |operation| matches!(operation & libc::FUTEX_CMD_MASK, libc::FUTEX_WAIT | libc::FUTEX_WAIT_BITSET);
-    FOR_EVENTS.contains(&number) || (number == libc::SYS_futex && operation.is_some_and(for_another))
-}
-
-impl Drop for Frozen {
-    fn drop(&mut self) {
-        self.release.take();
-        if let Some(tracer) = self.tracer.take() {
-            // A tracer that failed has already released its threads.
-            drop(tracer.join());
-        }
-    }
 }
 
 #[test]
@@ -134,7 +59,7 @@ fn notices(name: &str) {
         // The thread that runs `main` also does this work.
         stopped.push(process);
     }
-    let frozen = Frozen::freeze(process, stopped);
+    let frozen = StoppedThreads::stop(process, stopped);
     let began = Instant::now();
     let messages = manager.messages_until(|message| message == "WATCHDOG=trigger");
     println!("{name}: triggered after {:?}", began.elapsed());
@@ -155,7 +80,7 @@ fn health_checks_are_answered_while_the_threads_of_the_api_stand_still() {
     manager.messages_until(|message| message == "READY=1");
     let busy = ["http", "large"].map(|name| threads(daemon.pid(), name)).concat();
     assert!(busy.len() >= 2, "{busy:?}");
-    let frozen = Frozen::freeze(daemon.pid().as_raw_nonzero().get(), busy);
+    let frozen = StoppedThreads::stop(daemon.pid().as_raw_nonzero().get(), busy);
     for path in ["/health/live", "/health/ready", "/metrics"] {
         let reply = Http::new(address).get(path).unwrap_or_else(|error| panic!("{path}: {error}"));
         assert_eq!(reply.status, 200, "{path}: {reply}");

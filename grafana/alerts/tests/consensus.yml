@@ -144,15 +144,31 @@ tests:
               description: "Each change stops writes for about a second. Usual causes: a slow disk, the network, or a host without free CPU time."
               runbook_url: file:///usr/share/konsul/runbooks/frequent-elections.md
 
-  - name: a peer that is behind in entries and time, one in entries alone, one in time alone
+  - name: a node without progress, and one with a slow disk
     interval: 10s
     input_series:
-      - { series: 'konsul_raft_replication_lag{cluster="c", node="n1", peer="2"}', values: "0x5 5000x100" }
+      - { series: 'konsul_raft_progress_wait_seconds{cluster="c", node="n1"}', values: "4x20" }
+      - { series: 'konsul_raft_progress_wait_seconds{cluster="c", node="n2"}', values: "0+10x20" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: KonsulNoProgress, exp_alerts: [] }
+      - eval_time: 2m
+        alertname: KonsulNoProgress
+        exp_alerts:
+          - exp_labels: { severity: critical, cluster: c, node: n2 }
+            exp_annotations:
+              summary: "A log entry has waited for 2m 0s on n2 of c"
+              description: "The node does not keep up. Its state is outdated, and the cluster cannot count on it. If it leads, writes wait."
+              runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
+
+  - name: a peer that lacks one old entry, one that lacks many new ones, and one that is off for some minutes
+    interval: 10s
+    input_series:
+      - { series: 'konsul_raft_replication_lag{cluster="c", node="n1", peer="2"}', values: "0x5 1x100" }
       - { series: 'konsul_raft_replication_lag_seconds{cluster="c", node="n1", peer="2"}', values: "0x5 30x100" }
       - { series: 'konsul_raft_replication_lag{cluster="c", node="n1", peer="3"}', values: "5000x105" }
       - { series: 'konsul_raft_replication_lag_seconds{cluster="c", node="n1", peer="3"}', values: "0.5x105" }
-      - { series: 'konsul_raft_replication_lag{cluster="c", node="n1", peer="4"}', values: "3x105" }
-      - { series: 'konsul_raft_replication_lag_seconds{cluster="c", node="n1", peer="4"}', values: "3000x105" }
+      - { series: 'konsul_raft_last_contact_seconds{cluster="c", node="n1", peer="4"}', values: "0+10x40 0x64" }
+      - { series: 'konsul_raft_replication_lag_seconds{cluster="c", node="n1", peer="4"}', values: "0+10x40 0x64" }
     alert_rule_test:
       - { eval_time: 2m, alertname: KonsulReplicationLagHigh, exp_alerts: [] }
       - eval_time: 4m
@@ -160,8 +176,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, peer: "2" }
             exp_annotations:
-              summary: "c: peer 2 is 5000 entries behind"
-              description: "The peer has been more than 1000 entries and 10 s behind the leader for 2 minutes."
+              summary: "c: peer 2 is 30s behind"
+              description: "The peer has been more than 10 s behind the leader for 2 minutes."
               runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
       - { eval_time: 4m, alertname: KonsulReplicationStuck, exp_alerts: [] }
       - eval_time: 12m
@@ -169,7 +185,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, cluster: c, peer: "2" }
             exp_annotations:
-              summary: "c: peer 2 does not catch up, 5000 entries behind"
+              summary: "c: peer 2 does not catch up, 30s behind"
               description: "The peer has been behind for 10 minutes. It cannot take over if the leader fails."
               runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
 
@@ -224,7 +240,7 @@ tests:
           - exp_labels: { severity: warning, cluster: c, peer: "3" }
             exp_annotations:
               summary: "c: a heartbeat to peer 3 takes 509.4ms"
-              description: "One heartbeat in a hundred has a round-trip time above 150 ms. Slower ones cause elections."
+              description: "One heartbeat in a hundred has a round-trip time above 260 ms. Slower ones cause elections."
               runbook_url: file:///usr/share/konsul/runbooks/replication-lag.md
 
   - name: a clock that is right, and one that is two seconds behind

@@ -1,5 +1,6 @@
 """The time without writes after a fault of the leader. Each server is a host with a network namespace and a file system of its own."""
 
+import base64
 import contextlib
 import http.client
 import itertools
@@ -17,7 +18,7 @@ from bench.measure import output
 from hosts import HTTP, RPC, Failed, Host, LinkedHost, isolate
 from systems import SERVERS, Consul, Konsul, System, report_logs
 
-NEEDS = ("ip", "setpriv", "mkfs.ext4", "fsfreeze", "strace")
+NEEDS = ("ip", "nft", "setpriv", "mkfs.ext4", "fsfreeze", "strace")
 # How long a fault lasts.
 FAULT_S = 10
 # How long the client writes before the fault.
@@ -27,6 +28,9 @@ INTERVAL_S = 0.05
 # The time that a slow disk adds to each flush.
 FLUSH_S = 1
 DISK_BYTES = 4 << 30
+# A link with this MTU drops the full packets of the hosts, and a value of this size needs such packets.
+WRONG_MTU = 1400
+LARGE_BYTES = 3000
 
 
 class Etcd(System[LinkedHost]):
@@ -164,6 +168,26 @@ def frozen(host: LinkedHost) -> Iterator[None]:
         yield
 
 
+def write_large(server: Host) -> None:
+    """Sends a value that needs several packets. The route of the other systems returns an error at once."""
+    value = base64.b64encode(os.urandom(LARGE_BYTES)).decode()
+    for method, path in (("PUT", "/v1/kv/large"), ("POST", "/v3/kv/put")):
+        with contextlib.suppress(OSError, http.client.HTTPException):
+            server.ask(method, path, {"key": "bGFyZ2U=", "value": value})
+
+
+@contextlib.contextmanager
+def wrong_mtu(host: LinkedHost) -> Iterator[None]:
+    """Drops large packets between this host and the other servers, and writes one large value."""
+    rules = "".join(f'{side} "{host.name}" meta length > {WRONG_MTU} drop; ' for side in ("iifname", "oifname"))
+    output(["nft", f"table bridge {host.name} {{ chain mtu {{ type filter hook forward priority 0; {rules} }}; }}"])
+    threading.Thread(target=write_large, args=[host], daemon=True).start()
+    try:
+        yield
+    finally:
+        output(["nft", f"delete table bridge {host.name}"])
+
+
 Fault = Callable[[LinkedHost], contextlib.AbstractContextManager[None]]
 FAULTS: dict[str, Fault] = {
     "its process is killed": killed,
@@ -171,6 +195,7 @@ FAULTS: dict[str, Fault] = {
     "its link fails": cut_off,
     f"its disk is slow: each flush takes {FLUSH_S} s": slow,
     "its disk is frozen": frozen,
+    "its link has a wrong MTU, and one value of 4 KB is written": wrong_mtu,
 }
 
 

@@ -37,6 +37,7 @@ pub struct RaftMetrics {
     /// Observed by the leader.
     pub commits: Commits,
     pub fsm_pending: Gauge,
+    pub progress_wait_seconds: SecondsGauge,
     pub inflight_bytes: Gauge,
     /// Commands that shared one log entry.
     pub group_commands: Histogram,
@@ -192,6 +193,7 @@ impl RaftMetrics {
             apply_errors: series(registry, "raft_apply_errors", "Proposals that were not applied, by reason; timeout means the outcome is unknown", "reason", ProposalFailure::ALL.map(ProposalFailure::word)),
             group_commands: registered(registry, group_sizes(), "raft_group_commands", "Commands of this node's clients in one log entry; it rises with the number of simultaneous writers"),
             fsm_pending: metric(registry, "raft_fsm_pending", "Committed entries not yet applied; a rise means applying is the bottleneck"),
+            progress_wait_seconds: metric(registry, "raft_progress_wait_seconds", "How long the oldest known log entry has waited to be applied here, and on the leader to be committed; a steady rise means that this node makes no progress"),
             inflight_bytes: metric(registry, "raft_inflight_bytes", "Bytes of writes without a response yet; at raft.inflight_bytes_max writes get 429"),
         };
         raft.set_role(RoleMetric::Recovering);

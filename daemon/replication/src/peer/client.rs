@@ -12,8 +12,8 @@ use super::protocol::{Kind, Purpose};
 use super::snapshot::{self, SendError};
 use crate::metrics::{PeerLabel, SnapshotOp};
 use crate::raft_types::{
-    AppendEntriesRequest, AppendEntriesResponse, FLUSH_MAX, NodeInfo, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, TypeConfig, VOTE_TIMEOUT, Vote, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, FLUSH_MAX, NodeInfo, RESPONSE_TIMEOUT_MIN, SnapshotResponse,
+    TransferLeaderRequest, TransferLeaderResponse, TypeConfig, VOTE_TIMEOUT, Vote, VoteRequest, VoteResponse,
 };
 use crate::storage::SnapshotFile;
 use crate::telemetry::chain;
@@ -112,6 +112,7 @@ impl PeerClient {
         payload: impl Fn(&mut Writer),
         limit: Duration,
     ) -> Result<Bytes, RpcError> {
+        let limit = limit.max(RESPONSE_TIMEOUT_MIN);
         let mut link = self.pool.vote_link(self.node_id, &self.info);
         let answer = link.call(kind, |out| with_writer(out, &payload), limit).await;
         answer.map_err(|error| self.failed(action, limit, &error))
@@ -138,15 +139,16 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 "the member needs log entries that no longer exist, so it gets a snapshot",
             ));
         }
-        let patience = if heartbeat { Duration::ZERO } else { APPEND_TIMEOUT_MIN };
+        let patience = if heartbeat { RESPONSE_TIMEOUT_MIN } else { APPEND_TIMEOUT_MIN };
         let limit = option.soft_ttl().max(patience);
+        let interval = if heartbeat { option.hard_ttl() } else { limit };
         let (mut sent, began) = (0, Instant::now());
         self.pool.tells_committed(rpc.leader_commit.map_or(0, |id| id.index));
         self.follow();
         let standing = self.pool.standing();
         let answer = {
             let payload = |out: &mut Vec<u8>| sent = codec::put_append(out, (&rpc, standing), APPEND_BYTES_MAX);
-            self.append.call(Kind::Append, payload, limit).await
+            self.append.call_repeating(Kind::Append, payload, interval, limit).await
         };
         let answer = answer.map_err(|error| self.failed(RPCTypes::AppendEntries, limit, &error))?;
         if heartbeat {

@@ -14,6 +14,7 @@ use super::protocol::{
 };
 use super::stream::{Encryption, SecureError, Transport, Wire, set_options};
 use crate::metrics::{PeerMetrics, PurposeLabel};
+use crate::storage::Patience;
 use crate::tls::{Certified, MemberId};
 use arc_swap::ArcSwap;
 use konsul_api::epoch::are_rivals;
@@ -23,11 +24,11 @@ use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// Time limit for one address. TCP repeats a SYN after 1 s; a new attempt is as quick, and detects a healed link at once.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -189,6 +190,8 @@ pub(super) struct Dialer {
     /// Limits the log lines about nodes that were not reached.
     pub(super) unreached: Arc<Quiet>,
     pub(super) disks: Disks,
+    /// The patience of this node with elections; empty until it is a member.
+    pub(super) patience: Arc<OnceLock<Patience>>,
 }
 
 impl HandshakeError {
@@ -241,7 +244,11 @@ impl Dialer {
         let mut greeting = Greeting::default();
         self.disks.greet(target.node_id, &mut greeting);
         let silence_max = silence_max(purpose);
+        let began = Instant::now();
         let (stream, address) = connect(&target.address, silence_max).await?;
+        if let Some(patience) = self.patience.get() {
+            patience.note_round_trip(target.node_id, began.elapsed());
+        }
         let hands = async {
             let mut wire = match self.transport.connect(address, stream).await {
                 Ok(wire) => wire,

@@ -6,6 +6,7 @@ use super::protocol::{Kind, Purpose};
 use super::stream::Wire;
 use bytes::Bytes;
 use std::io;
+use std::ops::Range;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
@@ -14,6 +15,8 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 /// With this many overdue answers the connection is replaced, even if TCP considers it healthy.
 const OVERDUE_MAX: u64 = 64;
+/// How often a heartbeat is repeated while it has no response. That covers one lease.
+const REPEATS_MAX: u64 = 4;
 
 /// The task tracker, stop signal and runtime for the tasks of this module.
 #[derive(Debug, Clone)]
@@ -94,7 +97,19 @@ impl Link {
     pub(super) async fn call(
         &mut self,
         kind: Kind,
+        payload: impl FnMut(&mut Vec<u8>),
+        limit: Duration,
+    ) -> Result<Bytes, LinkError> {
+        self.call_repeating(kind, payload, limit, limit).await
+    }
+
+    /// Like [`Link::call`], but sends the request again after each `interval` without a response, and returns the first response to any of
+    /// the copies. TCP notices a lost packet at the next one, and otherwise only after 200 ms or more.
+    pub(super) async fn call_repeating(
+        &mut self,
+        kind: Kind,
         mut payload: impl FnMut(&mut Vec<u8>),
+        interval: Duration,
         limit: Duration,
     ) -> Result<Bytes, LinkError> {
         let start = Instant::now();
@@ -102,7 +117,7 @@ impl Link {
         loop {
             let kept = self.is_open();
             let open = self.open(start, deadline).await?;
-            match open.exchange(kind, &mut payload, start, deadline).await {
+            match open.exchange(kind, &mut payload, interval, start..deadline).await {
                 Ok(answer) => return answer_of(answer),
                 // The connection itself is sound: a late answer is skipped when it arrives.
                 Err(error @ (LinkError::TimedOut { .. } | LinkError::TooLong(_))) => return Err(error),
@@ -169,25 +184,39 @@ impl Open {
         &mut self,
         kind: Kind,
         payload: &mut impl FnMut(&mut Vec<u8>),
-        start: Instant,
-        deadline: Instant,
+        interval: Duration,
+        time: Range<Instant>,
     ) -> Result<Frame, LinkError> {
-        frame::reset(&mut self.out);
-        frame::put(&mut self.out, kind, self.last_id + 1, payload).map_err(LinkError::TooLong)?;
-        self.last_id += 1;
-        let timed_out = |_| LinkError::TimedOut { waited_ms: start.elapsed().as_millis() };
-        self.writing = true;
-        let sent = timeout_at(deadline, self.wire.send(&self.out)).await.map_err(timed_out)?;
-        sent.map_err(LinkError::Send)?;
-        self.writing = false;
+        let timed_out = |_| LinkError::TimedOut { waited_ms: time.start.elapsed().as_millis() };
+        let first_id = self.last_id + 1;
         loop {
-            let answer = timeout_at(deadline, self.wire.next()).await.map_err(timed_out)?;
-            let answer = answer.map_err(LinkError::Receive)?;
+            frame::reset(&mut self.out);
+            frame::put(&mut self.out, kind, self.last_id + 1, &mut *payload).map_err(LinkError::TooLong)?;
+            self.last_id += 1;
+            self.writing = true;
+            let sent = timeout_at(time.end, self.wire.send(&self.out)).await.map_err(timed_out)?;
+            sent.map_err(LinkError::Send)?;
+            self.writing = false;
+            let may_repeat = self.last_id - first_id < REPEATS_MAX;
+            let until = if may_repeat { time.end.min(Instant::now() + interval) } else { time.end };
+            match timeout_at(until, self.response_from(first_id)).await {
+                Ok(response) => return response,
+                Err(elapsed) if until == time.end => return Err(timed_out(elapsed)),
+                Err(_elapsed) => {}
+            }
+        }
+    }
+
+    /// Returns the first response to a request with this id or a later one. A response to an earlier request proves nothing about the time
+    /// since this call began, so it must not extend a lease.
+    async fn response_from(&mut self, first_id: u64) -> Result<Frame, LinkError> {
+        loop {
+            let answer = self.wire.next().await.map_err(LinkError::Receive)?;
             if answer.id <= self.answered_id || answer.id > self.last_id {
                 return Err(LinkError::OutOfTurn(format!("{:?} {}", answer.kind, answer.id)));
             }
             self.answered_id = answer.id;
-            if answer.id == self.last_id {
+            if answer.id >= first_id {
                 return Ok(answer);
             }
         }

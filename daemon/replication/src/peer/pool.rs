@@ -18,7 +18,7 @@ use konsul_api::sync::lock;
 use std::collections::HashMap;
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
@@ -48,8 +48,6 @@ struct Shared {
     /// Index up to which entries are about to be purged. A follower that needs one of them gets a snapshot.
     not_sent: AtomicU64,
     book: ArcSwap<Book>,
-    /// The patience of this node with elections; empty until it is a member.
-    patience: OnceLock<Patience>,
     /// Notified when the file of a snapshot may be damaged.
     snapshot_doubted: Notify,
     _stop: DropGuard,
@@ -83,7 +81,7 @@ impl Pool {
         let left_behind = watch::Sender::new(None);
         let local = Arc::new(ArcSwap::from_pointee(local));
         let (unreached, disks) = (Arc::default(), Disks::default());
-        let dialer = Dialer { transport, local, metrics, encryption, left_behind, unreached, disks };
+        let dialer = Dialer { transport, local, metrics, encryption, left_behind, unreached, disks, patience };
         let _stop = stop.drop_guard();
         let urgent_commit = Notify::new();
         let snapshot_doubted = Notify::new();
@@ -97,7 +95,6 @@ impl Pool {
             cut_off,
             not_sent,
             book,
-            patience,
             snapshot_doubted,
             _stop,
         };
@@ -317,11 +314,11 @@ impl Pool {
 
     /// Withholds the pre-votes of this node while it is patient with an election.
     pub fn set_patience(&self, patience: Patience) {
-        assert!(self.shared.patience.set(patience).is_ok(), "a node has one log");
+        assert!(self.shared.dialer.patience.set(patience).is_ok(), "a node has one log");
     }
 
     pub(super) fn allow_pre_vote(&self) -> Result<(), &'static str> {
-        self.shared.patience.get().map_or(Ok(()), Patience::allow_pre_vote)
+        self.shared.dialer.patience.get().map_or(Ok(()), Patience::allow_pre_vote)
     }
 
     /// Stops sending entries up to this index, so that they can be purged.

@@ -124,7 +124,8 @@ impl RaftConfig {
             purge_batch_size: 4096,
             replication_lag_threshold: 1000,
             install_snapshot_timeout: 60_000,
-            quorum_loss_probe_interval: Some(2 * millis(self.election_max)),
+            // openraft would fall silent in each gap of the lease. `quorum_contact` decides that instead.
+            quorum_loss_probe_interval: None,
             enable_pre_vote: Some(true),
             // A restarted leader has to win an election again.
             enable_leader_restore: Some(false),

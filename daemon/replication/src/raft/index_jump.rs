@@ -108,6 +108,7 @@ impl Leap<'_> {
                 TransferError::NoLeader
                 | TransferError::AlreadyLeads { .. }
                 | TransferError::Stalled { .. }
+                | TransferError::Unfit { .. }
                 | TransferError::TimedOut { .. },
             ) => Ok(()),
         }

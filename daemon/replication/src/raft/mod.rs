@@ -16,6 +16,7 @@ mod membership;
 mod messages;
 mod propose_at;
 mod proposer;
+mod quorum_contact;
 mod reach;
 mod reads;
 mod replica;
@@ -35,15 +36,16 @@ pub use consistency::Consistency;
 pub use index_jump::{LeapError, continue_beyond};
 pub use members::{AskError, MemberService, RequestingMember};
 pub use membership::{
-    AdmitError, AutopilotConfig, Change, ChangeError, DiskFault, DiskReport, MemberDisks, MemberSeen, Membership,
+    AdmitError, AutopilotConfig, Change, ChangeError, LeaderFault, MemberDisks, MemberFault, MemberSeen, Membership,
     Position, RecordError, Seen, StoredAutopilotConfig, TransferError,
 };
 pub use messages::{
-    Committed, Compared, Comparison, DiskSpeed, Done, Examined, FenceStatus, MembershipDone, MembershipError,
-    MembershipOp, MembershipRequest, NotCommitted, Standing,
+    Committed, Compared, Comparison, DiskSpeed, Done, EntryRefusal, Examined, FenceStatus, MembershipDone,
+    MembershipError, MembershipOp, MembershipRequest, NotCommitted, Progress, Standing,
 };
 pub use propose_at::propose_at;
 pub use proposer::ProposeError;
+pub use quorum_contact::QuorumContact;
 pub use reach::reach_at;
 pub use reads::{ReadError, ReadPermit};
 pub use replica::{Contact, MemberStatus, Peer, Role, Status, node_uuid};
@@ -351,6 +353,16 @@ pub fn log_after(consensus: &Consensus, after: u64, bytes_max: usize) -> io::Res
 /// Returns how long a member is behind whose log ends with this index, at least. `None`: this node has not seen the log grow beyond it.
 pub fn behind(consensus: &Consensus, index: u64) -> Option<Duration> {
     consensus.inner.gauges.behind(index)
+}
+
+/// Whether this node is stalled while another server is clearly faster.
+pub fn is_outpaced(consensus: &Consensus) -> bool {
+    consensus.inner.replica.meter().is_outpaced()
+}
+
+/// Waits until this node is stalled while another server is clearly faster.
+pub async fn until_outpaced(consensus: &Consensus) {
+    consensus.inner.replica.meter().until_outpaced().await;
 }
 
 /// Prepares for a stop of this node: it transfers leadership, and in an outage its requests no longer wait for a leader.

@@ -4,7 +4,7 @@ use super::announcer::{Announcer, addresses_in_use};
 use super::comparison::StateComparison;
 use super::disks::DiskMonitor;
 use super::members::{MemberService, RequestingMember};
-use super::membership::{Membership, begin_transfer};
+use super::membership::{Membership, begin_transfer, examine_other};
 use super::messages::{Answer, Fenced, LastVote, MemberAnswer, Refusal, Report, Request, SessionRenewed, SessionTimes};
 use super::proposer::Proposer;
 use super::reads::ReadGate;
@@ -41,6 +41,7 @@ impl PeerServer {
         leader: LeaderStanding,
     ) -> Result<AppendEntriesResponse, String> {
         self.undamaged()?;
+        self.replica.meter().learn_committed(request.leader_commit.map_or(0, |id| id.index));
         if !request.entries.is_empty() && self.replica.space.is_critical() {
             // Sending no answer is better than a failed flush, which stops the node.
             let why = self.replica.space.disk_full().unwrap_or_default();
@@ -92,7 +93,7 @@ impl PeerServer {
         if let Some(why) = self.replica.fenced() {
             return Err(format!("fenced: {why}"));
         }
-        let (patience, flush) = (self.replica.storage.log.patience(), self.replica.disk().flush_time());
+        let (patience, flush) = (self.replica.storage.log.patience(), self.replica.disk().next_flush_time());
         slow_flush::take_over(&self.replica.raft, patience, request, flush).await.map_err(|e| e.to_string())
     }
 
@@ -132,6 +133,7 @@ impl PeerServer {
             Ok(Request::Addresses) => addresses_in_use(&self.replica).encode(),
             Ok(Request::Report) => self.membership.published_report().map(Report).ok_or(Refusal::NotLeader).encode(),
             Ok(Request::Examine) => self.comparison.examined().encode(),
+            Ok(Request::ExamineOther { id }) => examine_other(&self.replica, id).await.encode(),
             Ok(Request::Judge { verdict }) => Fenced(self.comparison.judged(&verdict).await).encode(),
             // The vote on a disk that was restored to an older state is not the last vote of this node.
             Ok(Request::Voted) => {

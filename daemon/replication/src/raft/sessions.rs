@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 /// Upper bound of the sessions in one request for remaining times.
 const ASKED_MAX: usize = 4_096;
-/// Interval at which a renewal that waits for entries checks the disk of this node.
-const LOOK_AT_DISK: Duration = Duration::from_millis(100);
+/// Interval at which a renewal that waits for entries checks the progress of this node.
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Renews sessions, and returns their remaining times. Cheap to clone.
 #[derive(Clone)]
@@ -44,12 +44,12 @@ impl SessionRenewal {
         }
     }
 
-    /// Waits until a write to this node's disk is overdue, and then asks the leader for the index of the newest revocation of rights. Such a
+    /// Waits until an entry is overdue on this node, and then asks the leader for the index of the newest revocation of rights. Such a
     /// node cannot catch up with the leader, but it can still check a renewal if it knows that revocation.
-    pub async fn rights_taken_if_disk_waits(&self) -> Index {
+    pub async fn rights_taken_if_behind(&self) -> Index {
         loop {
-            tokio::time::sleep(LOOK_AT_DISK).await;
-            if self.replica.overdue_write().is_some()
+            tokio::time::sleep(PROGRESS_POLL_INTERVAL).await;
+            if self.replica.overdue_entry().is_some()
                 && let Some(leader) = self.replica.claimed_leader()
                 && let Ok(index) =
                     self.replica.ask(&leader, &Request::RightsTaken, self.replica.settings.lease * 2).await

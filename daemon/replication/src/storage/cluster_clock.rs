@@ -7,6 +7,7 @@ use crate::clock::{Clock, Timestamp};
 use konsul_api::sync::lock;
 use konsul_state::{StateError, Times, VERSION_OF_SESSIONS, View, stamp};
 use std::sync::Mutex;
+use std::time::Duration;
 
 /// The cluster clock of one node.
 #[derive(Debug)]
@@ -18,6 +19,8 @@ pub struct ClusterClock {
 #[derive(Debug, Clone, Copy, Default)]
 struct Last {
     time: ClusterTime,
+    /// The date of the newest applied entry, in milliseconds since 1970; 0: it has none.
+    wall_ms: u64,
     /// The log holds times only if every member supports them.
     cluster_version: u32,
 }
@@ -52,7 +55,15 @@ impl ClusterClock {
     /// Advances the clock to the times of an applied entry.
     pub(super) fn applied(&self, times: Times) {
         let now = self.clock.now();
-        self.last().time.applied(times.cluster_ms, now);
+        let mut last = self.last();
+        last.time.applied(times.cluster_ms, now);
+        last.wall_ms = times.wall_ms;
+    }
+
+    /// Returns the age of the newest applied entry by the date of this host; `None`: the entry has no date.
+    pub fn newest_entry_age(&self) -> Option<Duration> {
+        let wall_ms = self.last().wall_ms;
+        (wall_ms > 0).then(|| Duration::from_millis(self.clock.wall().as_millis().saturating_sub(wall_ms)))
     }
 
     /// Returns the current times.

@@ -65,6 +65,8 @@ pub struct Space {
     without_ballast: AtomicBool,
     /// Whether the last two measurements found no room for entries from the leader, so that deleting the ballast did not help either.
     is_exhausted: AtomicBool,
+    /// Whether a write is refused although its file system has space.
+    is_unwritable: AtomicBool,
     metrics: StorageMetrics,
 }
 
@@ -185,6 +187,7 @@ impl Space {
             let_in: AtomicU64::new(0),
             without_ballast: AtomicBool::new(false),
             is_exhausted: AtomicBool::new(false),
+            is_unwritable: AtomicBool::new(false),
             metrics,
         };
         space.look(Files::default())?;
@@ -273,6 +276,11 @@ impl Space {
         if self.is_exhausted.load(Ordering::Relaxed) { self.disk_full() } else { None }
     }
 
+    /// Whether the file system refuses writes although it has space, as one does that is read-only.
+    pub fn is_unwritable(&self) -> bool {
+        self.is_unwritable.load(Ordering::Relaxed)
+    }
+
     /// Measures again after many accepted bytes, because a fast disk can fill up within half a second.
     fn take_in(&self, bytes: usize) {
         let bytes = to_u64(bytes).saturating_mul(COPIES);
@@ -314,6 +322,7 @@ impl Space {
         self.metrics.free_bytes.set(free.bytes);
         self.metrics.read_only.set(u64::from(now != Level::Enough));
         let short = if judgement.is_of_state { disks.state.unwrap_or(free) } else { free };
+        self.is_unwritable.store(is_waiting && !short.is_low(0, reserve, Level::Enough), Ordering::Relaxed);
         self.log(before, now, short);
         Ok(())
     }

@@ -153,6 +153,11 @@ impl Pulse {
         lock(&self.writes).slowest_now(Instant::now())
     }
 
+    /// Returns the duration of the last completed write; zero if there was none recently.
+    pub fn last_write(&self) -> Duration {
+        lock(&self.writes).remembered(None, REMEMBERED, Instant::now()).map_or(Duration::ZERO, |(took, _)| took)
+    }
+
     /// Returns whether the thread runs or waits for a processor. Then a long write is not the fault of the disk.
     pub fn is_running(&self) -> bool {
         self.sample().thread.is_some_and(|thread| thread.state == 'R')

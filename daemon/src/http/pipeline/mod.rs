@@ -2,6 +2,7 @@
 
 mod metrics;
 mod origin;
+mod outpaced;
 mod postpone;
 mod query;
 mod scope;
@@ -38,6 +39,7 @@ use hyper::{Method, Request, Response};
 use konsul_api::kv::LITERAL;
 use konsul_state::Index;
 use std::borrow::Cow;
+use std::pin::pin;
 use std::time::{Duration, Instant};
 use tokio::sync::SetOnce;
 
@@ -298,11 +300,7 @@ fn tell_consistency(context: &Context, request: &ApiRequest<'_>, response: &mut 
     let has_failed = response.status().is_server_error();
     let headers = response.headers_mut();
     if has_failed {
-        return headers::read_meta(
-            headers,
-            Index::ZERO,
-            Contact { known_leader: false, is_leader: false, since_heard: None },
-        );
+        return headers::read_meta(headers, Index::ZERO, Contact::default());
     }
     if headers.contains_key(name::INDEX) {
         let consistency = request.options.consistency(context.host.config.default_consistency, || context.contact());
@@ -350,6 +348,20 @@ async fn member(
     }
     read_parameters(route, request)?;
     request.asker = context.cluster.access.seen_from(request.asker, request.client.address());
+    let response = pin!(admitted(context, route, request, body));
+    if request.client.agent().is_none() {
+        return response.await;
+    }
+    outpaced::for_agent(context, outpaced::is_current_read(context, route, request), response).await
+}
+
+/// Checks the permissions of the client, and runs the handler.
+async fn admitted(
+    context: &Context,
+    route: &Route,
+    request: &ApiRequest<'_>,
+    body: Upload,
+) -> Result<Response<Body>, ApiError> {
     let admitted = context.admit(route, request).await?;
     let response = match route.handler {
         Handler::Query(query) => query::answer(context, request, query(request)?).await,

@@ -282,7 +282,7 @@ impl ApiError {
     fn is_for_another_node(&self) -> bool {
         matches!(
             self,
-            ApiError::Read(ReadError::Stopping | ReadError::Outdated | ReadError::Fenced { .. })
+            ApiError::Read(ReadError::Stopping | ReadError::Outdated | ReadError::Outpaced | ReadError::Fenced { .. })
                 | ApiError::Propose(NotCommitted::Stopping)
         )
     }
@@ -306,6 +306,7 @@ impl ApiError {
                 ReadError::Behind { .. }
                 | ReadError::Full { .. }
                 | ReadError::Outdated
+                | ReadError::Outpaced
                 | ReadError::Stopping
                 | ReadError::Fenced { .. } => StatusCode::SERVICE_UNAVAILABLE,
             },
@@ -323,7 +324,8 @@ impl ApiError {
                 | TransferError::AlreadyLeads { .. }
                 | TransferError::Alone
                 | TransferError::Full { .. }
-                | TransferError::Stalled { .. } => StatusCode::CONFLICT,
+                | TransferError::Stalled { .. }
+                | TransferError::Unfit { .. } => StatusCode::CONFLICT,
                 TransferError::TimedOut { .. } => StatusCode::GATEWAY_TIMEOUT,
             },
             ApiError::Membership(error) => match error {

@@ -141,11 +141,10 @@ pub(crate) fn consistency(consistency: Consistency) -> HeaderValue {
     })
 }
 
-/// Adds whether this node knows a leader, and the time since its last contact with it.
+/// Adds whether this node knows a leader, and for how long the leader may have had a newer state.
 pub(crate) fn contact_meta(headers: &mut HeaderMap, contact: Contact) {
     headers.insert(name::KNOWN_LEADER, if contact.known_leader { value::TRUE } else { value::FALSE });
-    // As in Consul, this is 0 on the leader, and on a node that never had contact with a leader.
-    let last_contact_ms = millis(contact.since_heard.unwrap_or_default());
+    let last_contact_ms = millis(contact.age);
     let last_contact = if last_contact_ms == 0 { value::ZERO } else { HeaderValue::from(last_contact_ms) };
     headers.insert(name::LAST_CONTACT, last_contact);
 }
@@ -205,12 +204,12 @@ mod tests {
     #[test]
     fn an_index_is_never_zero_and_a_contact_never_missing() {
         let mut headers = HeaderMap::new();
-        let contact = Contact { known_leader: false, is_leader: false, since_heard: None };
+        let contact = Contact::default();
         read_meta(&mut headers, Index::ZERO, contact);
         assert_eq!(headers[name::INDEX], "1");
         assert_eq!(headers[name::KNOWN_LEADER], "false");
         assert_eq!(headers[name::LAST_CONTACT], "0");
-        let contact = Contact { since_heard: Some(Duration::from_millis(1500)), ..contact };
+        let contact = Contact::aged(false, Duration::from_millis(1500));
         read_meta(&mut headers, Index::new(7), contact);
         assert_eq!(headers[name::LAST_CONTACT], "1500");
     }

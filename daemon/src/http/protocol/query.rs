@@ -189,8 +189,11 @@ impl ReadOptions {
             RequestedConsistency::Nothing => default,
             RequestedConsistency::Exactly(consistency) => consistency,
             RequestedConsistency::StaleWithin(max) => {
-                let fresh = contact().since_heard.is_some_and(|since| since <= max);
-                if fresh { Consistency::Stale } else { Consistency::Leader }
+                if contact().is_within(max) {
+                    Consistency::Stale
+                } else {
+                    Consistency::Leader
+                }
             }
         }
     }
@@ -340,7 +343,7 @@ mod tests {
 
     #[test]
     fn the_query_determines_the_consistency() {
-        let heard = |ms| Contact { known_leader: true, is_leader: false, since_heard: Some(Duration::from_millis(ms)) };
+        let heard = |ms| Contact::aged(true, Duration::from_millis(ms));
         let table = [
             ("", 0, Consistency::Strong),
             ("cached", 0, Consistency::Strong),

@@ -17,7 +17,7 @@ use crate::http::read::large::{Cost, SharedView};
 use crate::http::read::query::{Answer, Question, ReadResult};
 use crate::http::read::reader::{Opened, Reader};
 use crate::metrics::HttpMetrics;
-use crate::raft::{Consensus, Consistency, ReadError, ReadPermit};
+use crate::raft::{self, Consensus, Consistency, ReadError, ReadPermit};
 use crate::watch::{LastChange, Watch};
 use konsul_api::sync::lock;
 use konsul_api::time::millis;
@@ -54,7 +54,7 @@ pub(crate) struct Blocking {
     waiting: AtomicUsize,
     turns: Semaphore,
     groups: Mutex<HashMap<Question, Arc<Group>>>,
-    /// Notified while this node has had no leader for too long.
+    /// Notified while this node has had no leader, or has been outpaced, for too long.
     leaderless: Arc<Notify>,
     /// Owns the tasks of the groups.
     tasks: TaskTracker,
@@ -121,9 +121,12 @@ impl Blocking {
         Blocking { looker, metrics, waiting, turns, groups, leaderless, tasks, stop }
     }
 
-    /// Returns the error for a client that waits, as soon as this node has had no leader for too long.
+    /// Returns the error for a client that waits, as soon as this node has had no leader, or has been outpaced, for too long.
     pub(crate) async fn without_leader(&self) -> ApiError {
         self.leaderless.notified().await;
+        if raft::is_outpaced(&self.looker.reader.consensus) {
+            return ReadError::Outpaced.into();
+        }
         ReadError::NoLeader { waited_ms: millis(LEADERLESS_MAX) }.into()
     }
 
@@ -395,7 +398,7 @@ async fn look_for_leader(consensus: Consensus, leaderless: Arc<Notify>) {
     let mut last_known = Instant::now();
     loop {
         sleep(LOOK).await;
-        if consensus.contact().known_leader {
+        if consensus.contact().known_leader && !raft::is_outpaced(&consensus) {
             last_known = Instant::now();
         } else if last_known.elapsed() >= LEADERLESS_MAX {
             leaderless.notify_waiters();

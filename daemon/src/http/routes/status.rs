@@ -3,6 +3,7 @@
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::body::Body;
 use crate::http::route::{DC, Handler, PRETTY, Route, RouteBuilder, done};
+use crate::raft;
 use hyper::Response;
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -16,7 +17,9 @@ pub(crate) const ROUTES: &[Route] = &[
 
 /// Returns the leader's peer address as `"ip:port"`, or `""`.
 fn leader(context: &Context, request: &ApiRequest<'_>) -> Response<Body> {
-    let leader = context.cluster.consensus.leader();
+    let consensus = &context.cluster.consensus;
+    // Agents choose their server by this response.
+    let leader = consensus.leader().filter(|_| request.client.agent().is_none() || !raft::is_outpaced(consensus));
     request.serialized(&leader.map(|peer| peer.info.address().to_owned()).unwrap_or_default())
 }
 

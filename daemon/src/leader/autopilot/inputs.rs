@@ -122,10 +122,11 @@ impl Tracker {
     }
 }
 
+/// A member is healthy if it keeps up. The limits of the operator apply in addition.
 fn is_healthy(member: &MemberSeen, due: u64, limits: &Limits) -> bool {
     let near = member.matched.is_some_and(|at| at.index.saturating_add(limits.trailing_max) >= due);
     let well = member.leader || (near && member.silent.is_some_and(|silent| silent <= limits.contact_max));
-    well && !member.fenced
+    well && member.keeps_up && !member.fenced
 }
 
 #[cfg(test)]
@@ -151,6 +152,7 @@ mod tests {
             silent: silent_ms.map(Duration::from_millis),
             answers: silent_ms.is_some(),
             fenced: false,
+            keeps_up: true,
         }
     }
 

@@ -34,6 +34,7 @@ impl StateComparison {
             standing,
             has_room: Some(self.replica.space.disk_full().is_none()),
             speed: Some(self.replica.disk().speed()),
+            progress: Some(self.replica.progress()),
         }
     }
 

@@ -413,6 +413,7 @@ mod tests {
             standing: FenceStatus::Sound,
             has_room: None,
             speed: None,
+            progress: None,
         };
         let mut member = Heard { found: None, ..heard(1, true, Some(1)) };
         member.take(Index::new(9), &examined(8));

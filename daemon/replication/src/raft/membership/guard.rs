@@ -12,7 +12,7 @@ use std::fmt::Write as _;
 pub(super) struct Voter {
     pub(super) id: u64,
     pub(super) name: String,
-    /// Whether it answered recently.
+    /// Whether it answered recently, and keeps up.
     pub(super) alive: bool,
 }
 

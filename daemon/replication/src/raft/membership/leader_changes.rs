@@ -50,6 +50,8 @@ pub struct MemberSeen {
     pub answers: bool,
     /// Whether its state differs from that of the others. Then it answers no clients and does not vote.
     pub fenced: bool,
+    /// Whether it stores and applies entries in time.
+    pub keeps_up: bool,
 }
 
 /// The membership and its members, at one moment, as the leader sees them.
@@ -166,6 +168,7 @@ impl Membership {
                 silent,
                 answers: silent.is_some_and(|silent| silent <= self.contact_max(SILENT_MAX)),
                 fenced: fenced.contains(id),
+                keeps_up: self.replica.progress_of(*id, matched.map(|at| at.index)).fault().is_none(),
             });
         }
         let joint = membership.get_joint_config();

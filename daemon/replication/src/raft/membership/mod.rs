@@ -22,8 +22,9 @@ pub use autopilot_config::{AutopilotConfig, StoredAutopilotConfig};
 pub use leader_changes::{Change, ChangeError, MemberSeen, Position, Seen};
 pub use learners::RecordError;
 pub(super) use transfer::begin_transfer;
-pub use transfer::{DiskFault, TransferError};
-pub use voter_disks::{DiskReport, MemberDisks};
+pub use transfer::{LeaderFault, TransferError};
+pub(super) use voter_disks::examine_other;
+pub use voter_disks::{MemberDisks, MemberFault};
 
 use super::proposer::Proposer;
 use super::replica::Replica;

@@ -295,7 +295,10 @@ impl Membership {
         if !member.leader {
             return Ok(());
         }
-        let heirs = seen.members.iter().filter(|heir| heir.voter && !heir.leader && !heir.retired && heir.answers);
+        let heirs = seen
+            .members
+            .iter()
+            .filter(|heir| heir.voter && !heir.leader && !heir.retired && heir.answers && heir.keeps_up);
         let heir = heirs.max_by_key(|heir| heir.matched.map_or(0, |at| at.index));
         let Some(heir) = heir else {
             let why = format!("{} is the leader, and no other reachable voter can replace it", member.peer.info.name);
@@ -309,6 +312,7 @@ impl Membership {
                 | TransferError::Alone
                 | TransferError::Full { .. }
                 | TransferError::Stalled { .. }
+                | TransferError::Unfit { .. }
                 | TransferError::TimedOut { .. }),
             ) => Err(Stop::Failed(MembershipError::Failed { why: format!("transfer leadership first: {error}") })),
         }
@@ -332,7 +336,11 @@ fn find<'s>(seen: &'s Seen, node: &str) -> Result<Option<&'s MemberSeen>, Member
 fn voters(seen: &Seen) -> Vec<Voter> {
     let votes = seen.members.iter().filter(|member| member.voter);
     votes
-        .map(|member| Voter { id: member.peer.id, name: member.peer.info.name.clone(), alive: member.answers })
+        .map(|member| Voter {
+            id: member.peer.id,
+            name: member.peer.info.name.clone(),
+            alive: member.answers && member.keeps_up,
+        })
         .collect()
 }
 

@@ -4,9 +4,10 @@
 //! not receive leadership on request while another voter has a better disk.
 
 use super::super::messages::{Answered, Refusal, Request, Transferring};
-use super::super::replica::{CallFailed, Peer, Replica};
+use super::super::replica::{CallFailed, Peer, Replica, STALLED};
 use super::Membership;
-use super::voter_disks::{Room, faster_heir, heirs, voter_count, voters};
+use super::voter_disks::{Room, ask_second_hand, faster_heir, heirs, voter_count, voters};
+use konsul_api::number::majority;
 use konsul_api::time::millis;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -28,6 +29,8 @@ pub enum TransferError {
     Full { to: String, others: String },
     #[error("the disk of {to:?} is stalled, so writes would wait; that of {others} works")]
     Stalled { to: String, others: String },
+    #[error("{to:?} does not answer or does not keep up, so writes would wait; {others} works")]
+    Unfit { to: String, others: String },
     #[error(
         "leadership was not transferred within {waited_ms} ms; {to:?} may be slow or unreachable, and `konsulctl \
          cluster leader` shows which node leads now"
@@ -37,12 +40,15 @@ pub enum TransferError {
 
 /// The number of flushes that a transfer may take: those of the last entries, and those of the election.
 const FLUSHES: u32 = 8;
+/// The steps of a transfer that may need a new connection: its announcement, the vote, and the first heartbeat.
+const NETWORK_STEPS: u32 = 3;
 
 /// The reason why a leader gives way to another voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DiskFault {
-    Full,
-    Stalled,
+pub enum LeaderFault {
+    DiskFull,
+    DiskStalled,
+    NoProgress,
 }
 
 /// The voter that is asked to lead next.
@@ -74,21 +80,13 @@ impl Membership {
         transfer(&self.replica, from, Successor::Required(target)).await.map(drop)
     }
 
-    /// Transfers leadership if the disk of this leader is full and a voter has room, or if a write is overdue and the other disks are faster.
-    /// `None` means that there is no such fault, or no such voter.
-    pub async fn give_way(&self) -> Option<(DiskFault, Result<Peer, TransferError>)> {
-        let is_full = self.replica.space.is_short();
-        if !is_full && self.replica.overdue_write().is_none() {
-            return None;
-        }
+    /// Transfers leadership if this leader has a fault, and another voter would do better. `None` means that there is no such fault, or no
+    /// such voter.
+    pub async fn give_way(&self) -> Option<(LeaderFault, Result<Peer, TransferError>)> {
         let from = self.replica.leader().filter(|_| self.replica.leads())?;
-        let heirs = heirs(&self.replica, &from).await;
-        let (fault, heir) = if is_full {
-            (DiskFault::Full, heirs.first().filter(|heir| heir.room < Room::Full)?)
-        } else {
-            (DiskFault::Stalled, faster_heir(&heirs, voter_count(&self.replica), self.replica.overdue_write()?)?)
-        };
-        let moved = transfer(&self.replica, from, Successor::Preferred(heir.peer.clone())).await;
+        let by_disk = heir_with_better_disk(&self.replica, &from).await;
+        let (fault, heir) = by_disk.or_else(|| outpacing_heir(&self.replica))?;
+        let moved = transfer(&self.replica, from, Successor::Preferred(heir)).await;
         Some((fault, moved.map(|(_, to, _)| to)))
     }
 
@@ -106,10 +104,41 @@ impl Membership {
     }
 }
 
+/// Returns the successor of a leader that is stalled while a majority of the voters is clearly faster. If the successor lacks the entries
+/// that wait, the transfer only ends the heartbeats, and the voters hold an election.
+fn outpacing_heir(replica: &Replica) -> Option<(LeaderFault, Peer)> {
+    let own = Some(replica.progress()).filter(|own| own.is_stalled())?;
+    let reports = replica.meter().members(replica.clock.now());
+    let mut faster = replica.status().members;
+    faster.retain(|member| member.voter && reports.get(&member.peer.id).is_some_and(|it| it.is_faster(own.waited)));
+    if faster.len() < majority(voter_count(replica)) {
+        return None;
+    }
+    let heir = faster.into_iter().min_by_key(|member| (!reports[&member.peer.id].has_space, member.lag))?;
+    let fault = if replica.overdue_write().is_some() { LeaderFault::DiskStalled } else { LeaderFault::NoProgress };
+    Some((fault, heir.peer))
+}
+
+/// Returns the successor of a leader whose disk is full, or has an overdue write. The first refuses writes, so that no entry waits, and the
+/// second does not have to wait until it is stalled.
+async fn heir_with_better_disk(replica: &Replica, from: &Peer) -> Option<(LeaderFault, Peer)> {
+    if replica.space.is_short() {
+        let best = heirs(replica, from).await.into_iter().next().filter(|heir| heir.room < Room::Full)?;
+        return Some((LeaderFault::DiskFull, best.peer));
+    }
+    let overdue = replica.overdue_write()?;
+    let mut heirs = heirs(replica, from).await;
+    if overdue >= STALLED {
+        ask_second_hand(replica, &mut heirs).await;
+    }
+    let heir = faster_heir(&heirs, voter_count(replica), replica.overdue_write()?)?;
+    Some((LeaderFault::DiskStalled, heir.peer.clone()))
+}
+
 async fn transfer(replica: &Replica, from: Peer, to: Successor) -> Result<(Peer, Peer, Duration), TransferError> {
     let started = Instant::now();
     let (Successor::Required(target) | Successor::Preferred(target)) = &to;
-    let wait = replica.settings.lease * 4;
+    let wait = replica.settings.lease * 4 + replica.storage.log.patience().network_time() * NETWORK_STEPS;
     let timed_out = || TransferError::TimedOut { to: target.info.name.clone(), waited_ms: millis(started.elapsed()) };
     let begun = if replica.leads() {
         begin_transfer(replica, target.id).await.map_err(CallFailed::Refused)
@@ -167,13 +196,14 @@ fn voter(replica: &Replica, to: &str, from: &Peer) -> Result<Peer, TransferError
     }
 }
 
-/// Returns the same voter, unless its disk is full or stalled and that of another voter is not.
+/// Returns the same voter, unless it has a fault and another voter has none.
 async fn with_working_disk(replica: &Replica, target: Peer) -> Result<Peer, TransferError> {
     // The others are asked only if necessary, because one that is away delays the transfer.
     let refusal = match voters(replica, |id| id == target.id).await.first().map(|voter| voter.room) {
         Some(Room::Full) => |to, others| TransferError::Full { to, others },
         Some(Room::Stalled) => |to, others| TransferError::Stalled { to, others },
-        Some(Room::Enough | Room::Unknown | Room::Silent) | None => return Ok(target),
+        Some(Room::Behind | Room::Silent) => |to, others| TransferError::Unfit { to, others },
+        Some(Room::Enough | Room::Unknown) | None => return Ok(target),
     };
     match heirs(replica, &target).await.into_iter().find(|voter| voter.room == Room::Enough) {
         Some(other) => Err(refusal(target.info.name, other.peer.info.name)),

@@ -1,7 +1,7 @@
 //! Asks the members about their disks, and decides which of them may lead, and whether the cluster as a whole lacks space.
 
-use super::super::messages::{DiskSpeed, Examined, Request};
-use super::super::replica::{CallFailed, MemberStatus, Peer, Replica, STALLED};
+use super::super::messages::{Answered, DiskSpeed, EntryRefusal, Examined, Progress, Refusal, Request};
+use super::super::replica::{CallFailed, FASTER, MemberStatus, Peer, Replica, STALLED};
 use crate::raft_types::FLUSH_MAX;
 use futures_util::future::join_all;
 use konsul_api::number::majority;
@@ -10,9 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// A disk is faster than a stalled one if this many of its slowest recent writes fit into the stall. So leadership stays where it is while
-/// all disks are slow. It returns to a disk that was slow a moment ago only if that of the leader is stalled, and not merely overdue.
-const FASTER: u32 = 4;
 /// Time limit for a member's answer to a question of a client. A member that is gone must not delay the response for longer.
 const ANSWER: Duration = Duration::from_millis(300);
 /// Pause between two questions of a node with a full disk about the disks of the others.
@@ -27,6 +24,8 @@ pub(super) enum Room {
     Full,
     /// The disk has space, but is stalled.
     Stalled,
+    /// The disk shows no fault, but the member does not keep up.
+    Behind,
     /// The member does not answer.
     Silent,
 }
@@ -39,18 +38,35 @@ pub(super) struct MemberDisk {
     lag: Option<u64>,
     pub(super) room: Room,
     speed: Option<DiskSpeed>,
+    progress: Option<Progress>,
 }
 
 impl MemberDisk {
-    fn report(self) -> Option<DiskReport> {
+    fn learn(&mut self, has_room: Option<bool>, speed: Option<DiskSpeed>, progress: Option<Progress>) {
+        self.room = match has_room {
+            None => Room::Unknown,
+            Some(false) => Room::Full,
+            Some(true) if speed.as_ref().is_some_and(|speed| speed.stall.is_some()) => Room::Stalled,
+            Some(true) if progress.is_some_and(|progress| progress.is_stalled()) => Room::Behind,
+            Some(true) => Room::Enough,
+        };
+        self.speed = speed;
+        self.progress = progress;
+    }
+
+    fn report(self) -> Option<MemberFault> {
+        let refusal = self.progress.and_then(|progress| progress.refusal);
         match self.room {
-            Room::Full => Some(DiskReport::Full),
-            Room::Stalled => self.speed?.stall.map(DiskReport::Stalled),
+            Room::Full if refusal == Some(EntryRefusal::DiskReadOnly) => Some(MemberFault::DiskReadOnly),
+            Room::Full => Some(MemberFault::DiskFull),
+            Room::Stalled => self.speed?.stall.map(MemberFault::DiskStalled),
+            Room::Behind => self.progress.map(MemberFault::NoProgress),
             Room::Enough | Room::Unknown | Room::Silent => None,
         }
     }
 
-    /// Whether this disk is clearly faster than that of the leader, which has been stalled for this time.
+    /// Whether this disk is clearly faster than that of the leader, which has been stalled for this time. So leadership stays where it is while
+    /// all disks are slow. It returns to a disk that was slow a moment ago only if that of the leader is stalled, and not merely overdue.
     fn is_faster(&self, stalled: Duration) -> bool {
         match &self.speed {
             Some(speed) if stalled >= STALLED => speed.slowest_now.saturating_mul(FASTER) <= stalled,
@@ -61,13 +77,16 @@ impl MemberDisk {
     }
 }
 
-/// The fault that a member reports of its disk.
+/// The fault that a member reports of itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DiskReport {
+pub enum MemberFault {
     /// As the leader, the member would refuse new data.
-    Full,
+    DiskFull,
+    DiskReadOnly,
     /// The description of the write that waits.
-    Stalled(String),
+    DiskStalled(String),
+    /// The member is stalled, and its disk does not explain that.
+    NoProgress(Progress),
 }
 
 /// The disks of all members. Cheap to clone.
@@ -83,15 +102,15 @@ impl MemberDisks {
         MemberDisks { replica, is_room_elsewhere: Arc::default() }
     }
 
-    /// Returns the members that report a full or stalled disk, by name. This works on every node.
-    pub async fn reports(&self) -> BTreeMap<String, DiskReport> {
+    /// Returns the members that report a fault, by name. This works on every node.
+    pub async fn reports(&self) -> BTreeMap<String, MemberFault> {
         let members = self.replica.status().members;
         let disks = join_all(members.into_iter().map(|member| disk_of(&self.replica, member, ANSWER))).await;
         disks.into_iter().filter_map(|disk| Some((disk.peer.info.name.clone(), disk.report()?))).collect()
     }
 
-    /// Returns the report of one member, if its disk is full or stalled.
-    pub async fn report_of(&self, member: MemberStatus) -> Option<DiskReport> {
+    /// Returns the fault that one member reports.
+    pub async fn report_of(&self, member: MemberStatus) -> Option<MemberFault> {
         disk_of(&self.replica, member, ANSWER).await.report()
     }
 
@@ -141,31 +160,44 @@ pub(super) async fn voters(replica: &Replica, is_asked: impl Fn(u64) -> bool) ->
     let fenced = replica.participation.fenced_members();
     let may = |m: &MemberStatus| m.voter && is_asked(m.peer.id) && !fenced.contains(&m.peer.id);
     let asked = replica.status().members.into_iter().filter(may);
-    let mut disks = join_all(asked.map(|member| disk_of(replica, member, replica.settings.lease))).await;
+    let limit = replica.settings.lease + replica.storage.log.patience().network_time();
+    let mut disks = join_all(asked.map(|member| disk_of(replica, member, limit))).await;
     disks.sort_by_key(|disk| (disk.room, disk.lag.unwrap_or(u64::MAX), disk.peer.id));
     disks
 }
 
 async fn disk_of(replica: &Replica, member: MemberStatus, limit: Duration) -> MemberDisk {
-    let MemberStatus { peer, lag, .. } = member;
-    let (has_room, speed) = if peer.id == replica.identity.node_id {
-        (Some(replica.space.disk_full().is_none()), Some(replica.disk().speed()))
-    } else {
-        match replica.ask::<Examined>(&peer, &Request::Examine, limit).await {
-            Ok(examined) => (examined.has_room, examined.speed),
-            Err(CallFailed::Refused(_)) => (None, None),
-            Err(CallFailed::Call(_) | CallFailed::Answer(_)) => {
-                return MemberDisk { peer, lag, room: Room::Silent, speed: None };
-            }
+    let MemberStatus { peer, lag, progress, .. } = member;
+    let mut disk = MemberDisk { peer, lag, room: Room::Silent, speed: None, progress: None };
+    if disk.peer.id == replica.identity.node_id {
+        disk.learn(Some(replica.space.disk_full().is_none()), Some(replica.disk().speed()), Some(replica.progress()));
+        return disk;
+    }
+    match replica.ask::<Examined>(&disk.peer, &Request::Examine, limit).await {
+        Ok(examined) => disk.learn(examined.has_room, examined.speed, examined.progress.or(progress)),
+        Err(CallFailed::Refused(_)) => disk.room = Room::Unknown,
+        Err(CallFailed::Call(_) | CallFailed::Answer(_)) => {}
+    }
+    disk
+}
+
+/// Asks the best of these voters about the silent ones. It can win an election with voters that this leader does not reach.
+pub(super) async fn ask_second_hand(replica: &Replica, heirs: &mut [MemberDisk]) {
+    let Some((best, others)) = heirs.split_first_mut().filter(|(best, _)| best.room == Room::Enough) else { return };
+    for silent in others.iter_mut().filter(|heir| heir.room == Room::Silent) {
+        let request = Request::ExamineOther { id: silent.peer.id };
+        if let Ok(examined) = replica.ask::<Examined>(&best.peer, &request, replica.settings.lease * 2).await {
+            // It stays silent for this leader, so it is not chosen as the successor.
+            silent.speed = examined.speed;
         }
-    };
-    let room = match has_room {
-        None => Room::Unknown,
-        Some(false) => Room::Full,
-        Some(true) if speed.as_ref().is_some_and(|speed| speed.stall.is_some()) => Room::Stalled,
-        Some(true) => Room::Enough,
-    };
-    MemberDisk { peer, lag, room, speed }
+    }
+}
+
+/// Fetches the report of a member for a leader that does not reach it.
+pub(in crate::raft) async fn examine_other(replica: &Replica, id: u64) -> Answered<Examined> {
+    let peer = replica.peer(id).ok_or_else(|| Refusal::Unreadable(format!("there is no member {id}")))?;
+    let examined = replica.ask(&peer, &Request::Examine, replica.settings.lease).await;
+    examined.map_err(|error| Refusal::Unreadable(error.to_string()))
 }
 
 /// Returns the successor of a leader whose disk has been stalled for this time. There is none unless the faster voters are a majority:
@@ -190,6 +222,7 @@ mod tests {
     /// Describes the nodes 2 and following by their room and their slowest write in milliseconds.
     fn disks(reports: &[(Room, Option<u64>)]) -> Vec<MemberDisk> {
         let disk = |(id, (room, slowest_ms)): (u64, &(Room, Option<u64>))| MemberDisk {
+            progress: None,
             peer: Peer { id, info: NodeInfo::default() },
             lag: Some(0),
             room: *room,

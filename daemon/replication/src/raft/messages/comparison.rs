@@ -1,5 +1,6 @@
 //! The reports of members about their states and programs, and the messages with the result of a comparison of states.
 
+use super::progress::Progress;
 use crate::storage::Taken;
 use konsul_api::time::millis;
 use konsul_state::{DecodeError, Digest, Index, Reader, Writer};
@@ -19,6 +20,8 @@ pub struct Examined {
     pub has_room: Option<bool>,
     /// The speed of its disk; `None` for an earlier release.
     pub speed: Option<DiskSpeed>,
+    /// `None` for versions before 0.5.0.
+    pub progress: Option<Progress>,
 }
 
 /// The report of a member about the speed of its disk.
@@ -134,6 +137,7 @@ impl Examined {
         out.u8(self.standing.byte());
         self.has_room.into_iter().for_each(|has_room| out.bool(has_room));
         self.speed.iter().for_each(|speed| speed.put(out));
+        self.progress.iter().for_each(|progress| progress.put(out));
     }
 
     /// Reads the known fields. Any further fields belong to a newer version and are ignored.
@@ -145,6 +149,7 @@ impl Examined {
             standing: FenceStatus::from_byte(from.u8("soundness")?)?,
             has_room: if from.rest().is_empty() { None } else { Some(from.bool("free disk space")?) },
             speed: if from.rest().is_empty() { None } else { Some(DiskSpeed::read(from)?) },
+            progress: if from.rest().is_empty() { None } else { Some(Progress::read(from)?) },
         })
     }
 }

@@ -6,6 +6,7 @@
 mod answer;
 mod comparison;
 mod membership;
+mod progress;
 mod proposal;
 
 pub(super) use answer::{
@@ -16,6 +17,7 @@ pub use comparison::{Compared, Comparison, DiskSpeed, Examined, FenceStatus};
 pub(super) use comparison::{NotCompared, Verdict};
 pub(super) use membership::ProcessId;
 pub use membership::{Done, MembershipDone, MembershipError, MembershipOp, MembershipRequest, Standing};
+pub use progress::{EntryRefusal, Progress};
 pub use proposal::{Committed, NotCommitted};
 
 use super::consistency::Consistency;
@@ -52,6 +54,8 @@ pub(super) enum Request<'a> {
     Report,
     /// Asks a node for the report about its state and its program.
     Examine,
+    /// Asks a node to fetch that report from another member. Versions before 0.5.0 answer [`Refusal::Unreadable`].
+    ExamineOther { id: u64 },
     /// Sends the digest that a majority of the voters holds at a check point.
     Judge { verdict: Verdict },
     /// Compares the states of all members now.
@@ -132,6 +136,10 @@ impl<'a> Request<'a> {
             Request::SessionTimes { sessions } => put_sessions(&mut out, sessions),
             Request::RightsTaken => out.u8(27),
             Request::Addresses => out.u8(28),
+            Request::ExamineOther { id } => {
+                out.u8(29);
+                out.u64(*id);
+            }
             Request::Member { request } => {
                 out.u8(3);
                 out.raw(request);
@@ -169,7 +177,8 @@ impl<'a> Request<'a> {
             26 => Ok(Request::SessionTimes { sessions: from.list("sessions", |from| from.array("session"))? }),
             27 => Ok(Request::RightsTaken),
             28 => Ok(Request::Addresses),
-            found => Err(DecodeError::Unknown { what: "request kind", found: found.into(), known: 28 }),
+            29 => Ok(Request::ExamineOther { id: from.u64("node id")? }),
+            found => Err(DecodeError::Unknown { what: "request kind", found: found.into(), known: 29 }),
         }
     }
 }

@@ -8,6 +8,12 @@ use konsul_state::{Digest, Index, Outcome};
 use std::fmt::Debug;
 use std::time::Duration;
 
+const NO_PROGRESS: Progress = Progress {
+    waited: Duration::from_millis(300),
+    limit: Duration::from_millis(7),
+    refusal: Some(EntryRefusal::DiskReadOnly),
+};
+
 fn stalled_disk() -> DiskSpeed {
     DiskSpeed { slowest: Duration::from_millis(300), slowest_now: Duration::from_millis(7), stall: Some("w".into()) }
 }
@@ -26,6 +32,7 @@ fn requests_about_the_membership_keep_their_bytes() {
         (Request::Process, "0117"),
         (Request::Report, "0112"),
         (Request::Addresses, "011c"),
+        (Request::ExamineOther { id: 3 }, "011d03"),
     ];
     for (request, bytes) in table {
         let encoded = request.encode();
@@ -99,6 +106,7 @@ fn messages_about_states_keep_their_bytes() {
         standing,
         has_room,
         speed: None,
+        progress: None,
     };
     let compared = |name: &str, digest, fenced| Compared { id: 3, name: name.into(), voter: true, digest, fenced };
     let members = vec![compared("c", Ok(Digest([8; 32])), true), compared("d", Err("w".to_owned()), false)];
@@ -110,6 +118,14 @@ fn messages_about_states_keep_their_bytes() {
     keeps_its_bytes(
         Examined { speed, ..of(None, FenceStatus::Sound, Some(true)) },
         "01140131010200 00 01 ac02 07 010177",
+    );
+    keeps_its_bytes(
+        Examined {
+            speed: Some(stalled_disk()),
+            progress: Some(NO_PROGRESS),
+            ..of(None, FenceStatus::Sound, Some(true))
+        },
+        "01140131010200 00 01 ac02 07 010177 ac02 07 02",
     );
     keeps_its_bytes(Fenced(true), "011501");
     keeps_its_bytes(Addresses(vec![(3, "h:1".to_owned())]), "011c01 03 03683a31");
@@ -212,6 +228,7 @@ fn mangled_messages_of_members_are_refused_without_a_panic() {
         standing: FenceStatus::Asks,
         has_room: Some(false),
         speed: Some(stalled_disk()),
+        progress: Some(NO_PROGRESS),
     };
     let outcome = Outcome::Group(vec![Outcome::Written(true), Outcome::Refused("no".into())]);
     survives(Committed { index: Index::new(300), outcome });

@@ -126,6 +126,11 @@ impl Grouper {
         start
     }
 
+    /// Returns for how long the first command in the queue has waited.
+    pub(super) fn longest_wait(&self) -> Duration {
+        lock(&self.state).waiting.front().map_or(Duration::ZERO, |member| member.since.elapsed())
+    }
+
     /// Whether commands wait although there may be another lane. The caller then has to start it.
     pub(super) fn needs_lane(&self) -> bool {
         let mut state = lock(&self.state);

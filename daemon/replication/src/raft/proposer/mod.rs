@@ -91,6 +91,11 @@ impl Proposer {
         self.queue.budget.in_flight()
     }
 
+    /// Whether commands have waited for a lease to enter the log, although it is not closed on purpose.
+    pub(super) fn has_backlog(&self) -> bool {
+        self.queue.grouper.longest_wait() >= self.replica.settings.lease && self.queue.budget.writes.try_read().is_ok()
+    }
+
     /// Waits until no write is on its way into the log. No other write begins while the result is held.
     pub(super) async fn close(&self) -> RwLockWriteGuard<'_, ()> {
         self.queue.budget.writes.write().await

@@ -44,6 +44,9 @@ pub enum ReadError {
     /// This node cannot store the entries that the read needs.
     #[error("this node lacks entries that the read needs, and cannot store them: {why}")]
     Full { why: String },
+    /// Other servers have a clearly newer state, so an agent does not wait for this one.
+    #[error("this node does not keep up with the cluster; send the request to another one")]
+    Outpaced,
     /// This node was away for so long that its leader replaces its state. Since then, clients may have lost rights.
     #[error(
         "this node was away for long and receives the current state from its leader; send the request to another one"

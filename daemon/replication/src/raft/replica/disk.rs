@@ -53,6 +53,16 @@ impl Disk {
         self.log.slowest().min(FLUSH_MAX)
     }
 
+    /// Returns how long the last completed write of the log or of the state took.
+    pub(in crate::raft) fn last_write(&self) -> Duration {
+        self.log.last_write().max(self.state.last_write())
+    }
+
+    /// Returns how long the next flush of the log will probably take. A slow period that is over does not count.
+    pub(in crate::raft) fn next_flush_time(&self) -> Duration {
+        self.log.last_write().max(self.log.waited()).min(FLUSH_MAX)
+    }
+
     /// Whether the log is flushed in time for this node to count as working.
     pub(in crate::raft) fn is_working(&self) -> bool {
         self.log.waited() < FLUSH_MAX

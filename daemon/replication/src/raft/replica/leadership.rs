@@ -9,10 +9,12 @@
 //! - a restarted voter has forgotten its promise to a leader: it neither votes nor campaigns for one lease (see
 //!   `participation`).
 
+use super::super::quorum_contact::QuorumContact;
 use crate::clock::{Clock, Wakefulness};
 use crate::raft_types::{LeaderId, TypeConfig};
 use konsul_api::sync::lock;
 use openraft::{Instant as _, RaftMetrics, ServerState};
+use openraft_rt_tokio::TokioInstant;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -30,8 +32,7 @@ pub(in crate::raft) struct Leadership {
     /// openraft's clock stops while the machine is suspended, and the other members may elect a leader meanwhile.
     wakefulness: Mutex<Wakefulness>,
     lease: Duration,
-    /// The time at which a quorum last acknowledged this leader, in nanoseconds of the process clock; NEVER if it does not lead.
-    quorum_acked: AtomicU64,
+    quorum: Quorum,
     /// The term for which openraft confirmed that this node has applied everything that was acknowledged before.
     confirmed_term: AtomicU64,
     /// The last term in which a transfer was started.
@@ -48,6 +49,16 @@ pub(in crate::raft) struct Leadership {
     changes: watch::Sender<u64>,
 }
 
+/// The acknowledgements of this leader.
+#[derive(Debug)]
+struct Quorum {
+    /// The time at which a quorum last acknowledged this leader, in nanoseconds of the process clock; NEVER if it does not lead.
+    acked: AtomicU64,
+    contact: Mutex<QuorumContact>,
+    /// The time by which the contact with the quorum outlasts the lease, in nanoseconds.
+    grace: AtomicU64,
+}
+
 /// No node has this id: ids begin at 1.
 const NO_NODE: u64 = 0;
 /// The first pause between attempts, when no event indicates that another attempt makes sense.
@@ -59,7 +70,11 @@ impl Leadership {
             clock,
             wakefulness: Mutex::new(Wakefulness::start()),
             lease,
-            quorum_acked: AtomicU64::new(NEVER),
+            quorum: Quorum {
+                acked: AtomicU64::new(NEVER),
+                contact: Mutex::new(QuorumContact::new(lease)),
+                grace: AtomicU64::new(0),
+            },
             confirmed_term: AtomicU64::new(0),
             transfer_term: AtomicU64::new(0),
             term: AtomicU64::new(0),
@@ -90,15 +105,21 @@ impl Leadership {
         }
     }
 
-    /// Whether this node leads and a quorum acknowledged it within a lease.
+    /// Whether this node leads and is in contact with a quorum. That permits no read.
     pub(in crate::raft) fn has_quorum(&self) -> bool {
-        self.age(&self.quorum_acked).is_some_and(|age| age < self.lease)
+        let grace = Duration::from_nanos(self.quorum.grace.load(Ordering::Acquire));
+        self.age(&self.quorum.acked).is_some_and(|age| age < self.lease + grace)
+    }
+
+    /// Whether this node sends heartbeats now, provided that it leads.
+    pub(in crate::raft) fn sends_heartbeats(&self) -> bool {
+        lock(&self.quorum.contact).sends_heartbeats(TokioInstant::now())
     }
 
     /// Whether this node may answer a read now, based on the lease alone.
     pub(in crate::raft) fn has_lease(&self) -> bool {
         // An eighth of the lease is reserved for clocks that run at different rates.
-        let fresh = self.age(&self.quorum_acked).is_some_and(|age| age < self.lease - self.lease / 8);
+        let fresh = self.age(&self.quorum.acked).is_some_and(|age| age < self.lease - self.lease / 8);
         let term = self.term.load(Ordering::Acquire);
         fresh
             && self.confirmed_term.load(Ordering::Acquire) == term
@@ -172,7 +193,7 @@ impl Leadership {
         let leads = metrics.state == ServerState::Leader;
         if !leads {
             // The acknowledgement is cleared first, because a reader that sees the new term must not see the old acknowledgement.
-            self.quorum_acked.store(NEVER, Ordering::Release);
+            self.quorum.acked.store(NEVER, Ordering::Release);
         }
         self.term.store(metrics.current_term, Ordering::Release);
         let newer = lock(&self.announced).filter(|leader| leader.term > metrics.current_term);
@@ -191,9 +212,17 @@ impl Leadership {
                 // This node was removed from the voters, and openraft is about to transfer leadership by itself.
                 Vote::None => NEVER,
             };
-            self.quorum_acked.store(acked, Ordering::Release);
+            self.observe_contact(metrics);
+            self.quorum.acked.store(acked, Ordering::Release);
             self.led_until(acked, now);
         }
+    }
+
+    fn observe_contact(&self, metrics: &RaftMetrics<TypeConfig>) {
+        let now = TokioInstant::now();
+        let acked = if Vote::of(metrics) == Vote::Only { Some(now) } else { metrics.last_quorum_acked.map(|at| *at) };
+        let grace = lock(&self.quorum.contact).observe(metrics.current_term, acked, now);
+        self.quorum.grace.store(nanos(grace), Ordering::Release);
     }
 
     /// Counts the last acknowledgement of a quorum as contact with the leader, which is this node. So a leader that is cut off reports since

@@ -4,20 +4,24 @@
 
 mod disk;
 mod leadership;
+mod log_ends;
 mod participation;
+mod progress;
 mod status;
 mod tasks;
 
 use disk::Disk;
 pub(super) use disk::STALLED;
 pub(super) use leadership::{Leadership, PAUSE, Vote};
+pub(super) use log_ends::LogEnds;
 pub(super) use participation::Participation;
+pub(super) use progress::{FASTER, MemberProgress, ProgressMeter, Sample};
 pub(super) use status::role_of;
 pub use status::{Contact, MemberStatus, Peer, Role, Status, node_uuid};
 pub(super) use tasks::Tasks;
 
 use super::config::Settings;
-use super::messages::{Answer, Answered, Refusal, Request};
+use super::messages::{Answer, Answered, EntryRefusal, Progress, Refusal, Request};
 use crate::clock::Clock;
 use crate::metrics::ReplicationMetrics;
 use crate::peer::{CallError, Pool};
@@ -86,6 +90,34 @@ impl Replica {
         self.disk().overdue(self.settings.lease)
     }
 
+    pub(super) fn meter(&self) -> &ProgressMeter {
+        &self.participation.meter
+    }
+
+    /// Returns the progress of this node.
+    pub(super) fn progress(&self) -> Progress {
+        let refusal = if self.space.is_unwritable() { EntryRefusal::DiskReadOnly } else { EntryRefusal::DiskFull };
+        Progress {
+            waited: self.meter().waited(self.clock.now()),
+            limit: self.meter().limit(self.disk().last_write()),
+            refusal: self.space.is_critical().then_some(refusal),
+        }
+    }
+
+    /// Returns the progress of a member whose log ends at `matched`. Only the leader knows it.
+    pub(super) fn progress_of(&self, id: u64, matched: Option<u64>) -> Progress {
+        if id == self.identity.node_id {
+            self.progress()
+        } else {
+            self.meter().of_member(id, matched, self.clock.now())
+        }
+    }
+
+    /// Returns for how long the state has lacked a committed entry, if that is longer than the usual delay of replication.
+    pub(super) fn overdue_entry(&self) -> Option<Duration> {
+        Some(self.meter().apply_wait(self.clock.now())).filter(|waited| *waited >= self.settings.lease)
+    }
+
     /// Returns the watches, which wake waiters when the state changes.
     pub(super) fn watches(&self) -> &Watches {
         self.state().watches()
@@ -102,7 +134,12 @@ impl Replica {
         let leader = self.leadership.leader(myself);
         let is_leader = leader == Some(myself);
         let since_heard = if is_leader { Some(Duration::ZERO) } else { self.leadership.since_heard() };
-        Contact { known_leader: leader.is_some(), is_leader, since_heard }
+        let age = match since_heard.filter(|_| is_leader || self.participation.has_caught_up()) {
+            Some(silence) => silence.max(self.overdue_entry().unwrap_or_default()),
+            // The cluster may have changed at any time since the newest entry that this node has.
+            None => self.state().cluster_clock().newest_entry_age().unwrap_or_default().max(self.clock.now().elapsed()),
+        };
+        Contact { known_leader: leader.is_some(), is_leader, since_heard, age }
     }
 
     /// Whether this node leads, as far as openraft knows. Whether it may answer is another question.

@@ -1,5 +1,6 @@
-//! Tracks how far this node and the others take part in the cluster: whether they may vote, are fenced, or have to leave.
+//! Tracks how far this node and the others take part in the cluster: whether they may vote, keep up, are fenced, or have to leave.
 
+use super::progress::ProgressMeter;
 use crate::clock::{Clock, Timestamp};
 use konsul_api::sync::lock;
 use std::collections::BTreeSet;
@@ -28,6 +29,7 @@ pub(in crate::raft) struct Participation {
     caught_up: AtomicBool,
     /// The fenced members, as far as the leader knows.
     fenced_members: Mutex<BTreeSet<u64>>,
+    pub(super) meter: ProgressMeter,
 }
 
 impl Participation {
@@ -42,6 +44,7 @@ impl Participation {
             may_campaign: AtomicBool::new(false),
             caught_up: AtomicBool::new(false),
             fenced_members: Mutex::default(),
+            meter: ProgressMeter::default(),
         }
     }
 

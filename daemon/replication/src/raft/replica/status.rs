@@ -1,5 +1,6 @@
 //! The status of the cluster as this node sees it, for users and programs.
 
+use super::super::messages::Progress;
 use super::Replica;
 use crate::raft_types::NodeInfo;
 pub use konsul_api::cluster::Role;
@@ -12,8 +13,6 @@ use std::time::Duration;
 
 /// A voter that was silent for longer counts as not answering.
 const ANSWERS: Duration = Duration::from_secs(1);
-/// A node that is further behind than this is not ready.
-const LAG_MAX: u64 = 1000;
 
 /// Returns the role of a node whose Raft core is in this state. One that is stopping counts as no member.
 pub(in crate::raft) fn role_of(state: ServerState) -> Role {
@@ -34,14 +33,28 @@ pub struct Peer {
 }
 
 /// This node's current knowledge of its leader.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Contact {
-    /// Whether a leader is known and, if it is this node, a quorum acknowledged it within a lease.
+    /// Whether a leader is known and, if it is this node, it is in contact with a quorum.
     pub known_leader: bool,
     /// Whether this node leads.
     pub is_leader: bool,
     /// The time since the leader was last heard; zero on the leader; `None` if it was never heard.
     pub since_heard: Option<Duration>,
+    /// For how long the leader may have had a newer state than this node.
+    pub age: Duration,
+}
+
+impl Contact {
+    /// Describes data of this age that does not come from the leader.
+    pub fn aged(known_leader: bool, age: Duration) -> Contact {
+        Contact { known_leader, is_leader: false, since_heard: Some(age), age }
+    }
+
+    /// Whether the state is certainly not older than this. Before a leader was heard, its age depends on the dates of two hosts.
+    pub fn is_within(&self, age_max: Duration) -> bool {
+        self.since_heard.is_some() && self.age <= age_max
+    }
 }
 
 /// One member in a [`Status`].
@@ -56,6 +69,8 @@ pub struct MemberStatus {
     pub last_contact: Option<Duration>,
     /// Whether its state differs from that of the others, so that it does not vote. Only the leader knows it.
     pub fenced: bool,
+    /// Only the leader knows it.
+    pub progress: Option<Progress>,
 }
 
 /// The status of the cluster as this node sees it.
@@ -113,14 +128,13 @@ impl Status {
             None if self.role == Role::Leader => "leader without a majority: refuses writes".to_owned(),
             None => format!("{role}, no leader is known"),
         };
-        let behind = match self.contact.is_leader {
-            true => self.members.iter().filter_map(|m| Some((m.lag?, &m.peer.info.name))).max(),
-            false => None,
-        };
-        let lag = match behind {
-            Some((lag, name)) if lag > LAG_MAX => format!(", {name} is {lag} entries behind"),
-            Some(_) => String::new(),
-            None => format!(", {} entries behind", self.commit_index.saturating_sub(self.applied_index)),
+        let is_stalled = |member: &&MemberStatus| member.progress.is_some_and(|progress| progress.is_stalled());
+        let lag = match self.members.iter().find(is_stalled) {
+            _ if !self.contact.is_leader => {
+                format!(", {} entries behind", self.commit_index.saturating_sub(self.applied_index))
+            }
+            Some(member) => format!(", {} does not keep up", member.peer.info.name),
+            None => String::new(),
         };
         let read_only = self.read_only.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
         let fenced = if self.fenced.is_some() { "; fenced: its state differs from that of the majority" } else { "" };
@@ -139,15 +153,16 @@ impl Replica {
         let fenced = self.participation.fenced_members();
         let members = membership.nodes().map(|(id, info)| {
             let myself = leading && *id == now.id;
-            let matched = now.replication.as_ref().and_then(|r| r.get(id)).map(|m| m.map_or(0, |m| m.index));
+            let matched = now.replication.as_ref().and_then(|r| r.get(id)).map(|m| m.map(|m| m.index));
             let heard = now.heartbeat.as_ref().and_then(|h| h.get(id)).copied().flatten();
             MemberStatus {
                 peer: Peer { id: *id, info: info.clone() },
                 voter: membership.voter_ids().any(|voter| voter == *id),
                 is_leader: leader.as_ref().is_some_and(|l| l.id == *id),
-                lag: if myself { Some(0) } else { matched.map(|m| last.saturating_sub(m)) },
+                lag: if myself { Some(0) } else { matched.map(|m| last.saturating_sub(m.unwrap_or(0))) },
                 last_contact: if myself { Some(Duration::ZERO) } else { heard.map(|at| at.elapsed()) },
                 fenced: leading && fenced.contains(id),
+                progress: matched.map(|matched| self.progress_of(*id, matched)),
             }
         });
         let members = members.collect();
@@ -195,10 +210,7 @@ impl Replica {
             let since = heard.map_or_else(|| "since its start".to_owned(), |age| format!("for {} ms", millis(age)));
             reasons.push(format!("no cluster leader: no contact {since}"));
         }
-        let behind = status.commit_index.saturating_sub(status.applied_index);
-        if behind > LAG_MAX {
-            reasons.push(format!("the node is catching up: {behind} committed entries are not applied yet"));
-        }
+        reasons.extend(self.progress().stall().map(|stall| format!("the node does not keep up: {stall}")));
         // A full state is the same on every node, and keeps none of them from answering reads.
         reasons.extend(self.space.disk_full().or_else(|| self.disk().stall().map(|stall| stall.to_string())));
         reasons.extend(status.fenced.map(|why| format!("the node is fenced: {why}")));

@@ -1,6 +1,8 @@
 //! Follows the raft core: which node leads, the current term, and whether the core still runs.
 
-use super::super::replica::{Replica, Role, role_of};
+use super::super::proposer::Proposer;
+use super::super::replica::{Replica, Role, Sample, Vote, role_of};
+use super::pace;
 use crate::metrics::{Election, RoleMetric};
 use crate::peer::LeaderStanding;
 use crate::raft_types::{LogId, TypeConfig};
@@ -18,6 +20,9 @@ const FOLLOWS_A_LEASE: u32 = 8;
 /// Other nodes read the state at this interval. Changes of role, leader, term and membership are announced at once, so they seldom have to.
 const FOLLOW_IDLE: Duration = Duration::from_millis(100);
 
+/// The time that a byte takes on the slowest link that still counts as working: 1 Mbit/s.
+const TRANSFER_TIME_PER_BYTE: Duration = Duration::from_micros(8);
+
 /// The values that were seen last, to detect changes.
 #[derive(Default)]
 struct Seen {
@@ -32,6 +37,7 @@ struct Seen {
 #[derive(Clone)]
 pub(super) struct CoreFollower {
     pub(super) replica: Arc<Replica>,
+    pub(super) proposer: Proposer,
 }
 
 impl CoreFollower {
@@ -45,6 +51,9 @@ impl CoreFollower {
             let now = metrics.borrow_watched().clone();
             self.replica.leadership.update(&now);
             self.replica.raft.runtime_config().tick(self.needs_timer(now.state));
+            let is_silent = now.state == ServerState::Leader && !self.replica.leadership.sends_heartbeats();
+            self.replica.raft.runtime_config().heartbeat(!is_silent);
+            self.measure_progress(&now);
             if !self.replica.misses_its_majority() {
                 self.replica.pool.set_standing(LeaderStanding::Acknowledged);
             }
@@ -75,6 +84,19 @@ impl CoreFollower {
                 () = tokio::time::sleep(pause) => false,
             };
         }
+    }
+
+    fn measure_progress(&self, now: &RaftMetrics<TypeConfig>) {
+        let committed = now.local_committed.map_or(0, |id| id.index);
+        let has_writes = now.last_log_index.unwrap_or(0) > committed || self.proposer.has_backlog();
+        let applied = self.replica.watches().applied().get();
+        let is_taking_office =
+            now.state == ServerState::Leader && now.last_quorum_acked.is_none() && Vote::of(now) != Vote::Only;
+        let sample =
+            Sample { committed, applied, has_uncommitted: has_writes && self.replica.leads(), is_taking_office };
+        let bytes = u32::try_from(self.proposer.in_flight()).unwrap_or(u32::MAX);
+        self.replica.meter().sample(self.replica.clock.now(), sample, TRANSFER_TIME_PER_BYTE * bytes);
+        pace::judge(&self.replica);
     }
 
     /// Returns whether the core needs its timer, which wakes it 67 times per second. The leader sends heartbeats by it. A follower only needs it
@@ -145,7 +167,10 @@ impl CoreFollower {
             now.state == ServerState::Leader && now.current_term == term
         };
         while still() && !self.replica.tasks.stop.is_cancelled() {
-            if self.replica.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok() {
+            // Each attempt sends a heartbeat.
+            if self.replica.leadership.sends_heartbeats()
+                && self.replica.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok()
+            {
                 self.replica.leadership.confirm(term);
                 return;
             }

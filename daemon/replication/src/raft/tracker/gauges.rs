@@ -1,8 +1,7 @@
 //! The metrics of consensus.
 
 use super::super::proposer::Proposer;
-use super::super::replica::Replica;
-use super::lag::LogEnds;
+use super::super::replica::{LogEnds, Replica};
 use crate::metrics::PeerProgress;
 use crate::raft_types::{LogId, TypeConfig};
 use crate::storage::Files;
@@ -61,6 +60,7 @@ impl Gauges {
         raft.snapshot_index.set(index(now.snapshot));
         raft.state_digest_index.set(self.replica.state().newest_digest().map_or(0, |taken| taken.index.get()));
         raft.fsm_pending.set(index(now.local_committed).saturating_sub(index(now.last_applied)));
+        raft.progress_wait_seconds.set(self.replica.progress().waited.as_secs_f64());
         raft.inflight_bytes.set(to_u64(self.proposer.in_flight()));
         raft.has_quorum.set(u64::from(self.replica.contact().known_leader));
         raft.is_leader.set(u64::from(self.replica.contact().is_leader));

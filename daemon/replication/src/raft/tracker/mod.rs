@@ -4,8 +4,8 @@ mod campaign;
 mod follow;
 mod gauges;
 mod housekeeping;
-mod lag;
 mod liveness;
+mod pace;
 
 pub(super) use gauges::Gauges;
 pub(super) use liveness::CoreLiveness;
@@ -20,12 +20,13 @@ use std::sync::Arc;
 pub(super) fn start(replica: &Arc<Replica>, announcer: &Announcer, gauges: &Gauges, form: bool) {
     let (left_behind, in_touch) = (announcer.clone(), announcer.clone());
     replica.tasks.spawn(async move { left_behind.stay_behind().await });
-    let follower = CoreFollower { replica: Arc::clone(replica) };
+    let follower = CoreFollower { replica: Arc::clone(replica), proposer: gauges.proposer.clone() };
     replica.tasks.spawn(async move { follower.run().await });
     let (candidate, announcer) = (Arc::clone(replica), announcer.clone());
     replica.tasks.spawn(async move { campaign::begin(candidate, announcer, form).await });
     let housekeeper = Housekeeper { replica: Arc::clone(replica), gauges: gauges.clone() };
     replica.tasks.spawn(async move { housekeeper.run().await });
+    replica.tasks.spawn(pace::collect(Arc::clone(replica)));
     replica.tasks.spawn(super::snapshot::keep_intact(Arc::clone(replica)));
     replica.tasks.spawn(async move { in_touch.keep_in_touch().await });
 }

@@ -1,24 +1,33 @@
-//! Gives an election the time that it needs on slow disks.
+//! Gives an election the time that it needs on slow disks, and between distant members.
 //!
 //! An election takes four flushes in a row: the candidate and then the voters flush the vote, and both flush it again when it has won. If
 //! that takes longer than the election timeout, each election is interrupted by the next one. So a node that has flushed a vote is patient
 //! for some multiples of the time that this took: it neither asks for pre-votes nor answers them. On a fast disk, that is over long before
-//! the election timeout.
+//! the election timeout. The same holds for the round trips that the winner needs to connect to the voters.
 //!
 //! Patience only withholds messages, as the network may do at any time, so it cannot affect safety.
 
 use crate::raft_types::VOTE_TIMEOUT;
 use konsul_api::sync::lock;
 use openraft::Instant;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// The number of flushes for which a node is patient. Each step of an election takes two at most, and flushes vary.
 const FLUSHES: u32 = 4;
+/// The number of round trips for which it is patient in addition: TCP, TLS, the greeting, the first heartbeat, and a reserve.
+const ROUND_TRIPS: u32 = 6;
+/// A connection that took longer was delayed by something other than distance, such as the lookup of a name.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(300);
 
 /// Tracks whether this node waits for the outcome of an election. Clones share the state. `I` is the clock.
 #[derive(Debug, Clone)]
-pub struct Patience<I = openraft_rt_tokio::TokioInstant>(Arc<Mutex<Election<I>>>);
+pub struct Patience<I = openraft_rt_tokio::TokioInstant> {
+    election: Arc<Mutex<Election<I>>>,
+    /// The times that the last TCP connections to each member took, by node id. The shortest one counts, because a busy host delays some.
+    round_trips: Arc<Mutex<BTreeMap<u64, [Duration; 4]>>>,
+}
 
 #[derive(Debug)]
 enum Election<I> {
@@ -34,31 +43,50 @@ enum Election<I> {
 
 impl<I> Default for Patience<I> {
     fn default() -> Self {
-        Patience(Arc::new(Mutex::new(Election::None)))
+        Patience { election: Arc::new(Mutex::new(Election::None)), round_trips: Arc::default() }
     }
 }
 
 impl<I: Instant> Patience<I> {
+    /// Records the time of a round trip to a member.
+    pub fn note_round_trip(&self, node_id: u64, took: Duration) {
+        let mut round_trips = lock(&self.round_trips);
+        let last = round_trips.entry(node_id).or_insert([ROUND_TRIP_MAX; _]);
+        last.rotate_right(1);
+        last[0] = took.min(ROUND_TRIP_MAX);
+    }
+
+    /// Returns the time that one step of an election may spend on the network.
+    pub fn network_time(&self) -> Duration {
+        lock(&self.round_trips).values().filter_map(|last| last.iter().min()).max().copied().unwrap_or_default()
+            * ROUND_TRIPS
+    }
+
+    fn awaited(&self, term: u64, flush: Duration) -> Election<I> {
+        let time = flush.saturating_mul(FLUSHES).min(VOTE_TIMEOUT) + self.network_time();
+        Election::Awaited { term, until: I::now() + time }
+    }
+
     /// Runs the flush of a vote of this term, and begins to wait.
     pub async fn flush_vote<T>(&self, term: u64, flush: impl Future<Output = T>) -> T {
-        *lock(&self.0) = Election::Flushing;
+        *lock(&self.election) = Election::Flushing;
         let began = I::now();
         let flushed = flush.await;
-        *lock(&self.0) = Election::awaited(term, began.elapsed());
+        *lock(&self.election) = self.awaited(term, began.elapsed());
         flushed
     }
 
     /// Begins to wait for an election that a leader has announced. `flush`: how long a flush takes at present.
     pub fn expect(&self, term: u64, flush: Duration) {
-        let mut election = lock(&self.0);
+        let mut election = lock(&self.election);
         if !election.is_under_way() {
-            *election = Election::awaited(term, flush);
+            *election = self.awaited(term, flush);
         }
     }
 
     /// Ends the wait, because the leader of this term has committed an entry. If that leader fails, the next election begins at once.
     pub fn established(&self, leader_term: u64) {
-        let mut election = lock(&self.0);
+        let mut election = lock(&self.election);
         if matches!(*election, Election::Awaited { term, .. } if term <= leader_term) {
             *election = Election::None;
         }
@@ -66,15 +94,11 @@ impl<I: Instant> Patience<I> {
 
     /// Returns an error while a pre-vote could interrupt an election.
     pub fn allow_pre_vote(&self) -> Result<(), &'static str> {
-        if lock(&self.0).is_under_way() { Err("an election is under way") } else { Ok(()) }
+        if lock(&self.election).is_under_way() { Err("an election is under way") } else { Ok(()) }
     }
 }
 
 impl<I: Instant> Election<I> {
-    fn awaited(term: u64, flush: Duration) -> Election<I> {
-        Election::Awaited { term, until: I::now() + flush.saturating_mul(FLUSHES).min(VOTE_TIMEOUT) }
-    }
-
     fn is_under_way(&self) -> bool {
         match self {
             Election::None => false,

@@ -67,7 +67,7 @@ impl Aged {
     pub(crate) fn into_response(self) -> Response<Body> {
         let mut response = self.answer.map(Body::Whole);
         let meta = response.headers_mut();
-        let contact = Contact { known_leader: self.known_leader, is_leader: false, since_heard: Some(self.age) };
+        let contact = Contact::aged(self.known_leader, self.age);
         headers::contact_meta(meta, contact);
         meta.insert(AGE, HeaderValue::from(self.age.as_secs()));
         if let Some(cache) = meta.get_mut(name::CACHE) {

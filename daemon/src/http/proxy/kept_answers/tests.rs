@@ -23,7 +23,7 @@ fn indexed(index: u64) -> Response<Body> {
 
 /// Returns the same answer from a server that has not heard a leader for this time.
 fn without_leader(mut answer: Response<Body>, lag: Duration) -> Response<Body> {
-    let contact = Contact { known_leader: false, is_leader: false, since_heard: Some(lag) };
+    let contact = Contact::aged(false, lag);
     headers::contact_meta(answer.headers_mut(), contact);
     answer
 }

@@ -11,7 +11,7 @@ use crate::http::protocol::error::{ApiError, ApiResult, status};
 use crate::http::protocol::headers::{self, name, text_value, value};
 use crate::http::protocol::upload::{self, Limit, Upload};
 use crate::http::routes::catalog::own_node;
-use crate::raft::{Consistency, ReadError};
+use crate::raft::{self, Consistency, ReadError};
 use hyper::Response;
 use hyper::header::HeaderValue;
 use konsul_api::text::hex;
@@ -126,11 +126,12 @@ async fn until_due(context: &Context, request: &ApiRequest<'_>, process: AgentPr
             () = alive(request) => true,
             () = sleep_until(heard + WAIT_MAX) => false,
             () = context.stop.cancelled() => false,
+            () = raft::until_outpaced(consensus) => false,
         };
         // A node that may not be read cannot say that nothing has changed. The leader does not hear the hosts of a member that is cut off, so
-        // they have to look for another one.
+        // they have to look for another one. So do the hosts of a member that is outpaced.
         consensus.permit(Consistency::Stale).await?;
-        if !context.contact().known_leader {
+        if !context.contact().known_leader || raft::is_outpaced(consensus) {
             return Err(ReadError::NoLeader { waited_ms: millis(heard.elapsed()) }.into());
         }
         if !is_alive || contacts != Some(context.contacts.get(|| contacts_of(context))?.number()) {

@@ -1,14 +1,12 @@
 //! The health of each member. Every node can ask the leader for it. Without a leader, each node reports which members answer it.
 
 use crate::leader::{Report, ServerReport};
-use crate::raft::{Consensus, DiskReport, MemberStatus, Status};
+use crate::raft::{Consensus, MemberFault, MemberStatus, Status};
 use crate::telemetry::chain;
 use konsul_api::cluster::MemberState;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A healthy follower is usually an entry or two behind.
-const LAG_HEALTHY_MAX: u64 = 1000;
 /// A voter is unhealthy if the leader has had no contact with it for longer.
 const CONTACT_HEALTHY_MAX: Duration = Duration::from_secs(1);
 /// How long the leader may take to send its report. A leader that hangs must not delay the response for longer.
@@ -40,7 +38,7 @@ impl Conditions {
         let leader = status.members.iter().find(|member| member.is_leader);
         let disk = async { consensus.member_disks().report_of(leader?.clone()).await };
         let (mut conditions, disk) = tokio::join!(Box::pin(Conditions::of_contacts(consensus, status)), Box::pin(disk));
-        if let Some(DiskReport::Stalled(stall)) = disk
+        if let Some(MemberFault::DiskStalled(stall)) = disk
             && let Some(leader) = leader.and_then(|leader| conditions.members.get_mut(&leader.peer.id))
         {
             (leader.state, leader.problem) = (MemberState::Unhealthy, Some(stall));
@@ -72,7 +70,8 @@ impl Conditions {
     pub(super) fn of_leader(status: &Status) -> Conditions {
         let one = |member: &MemberStatus| {
             let silent = if member.is_leader { Some(Duration::ZERO) } else { member.last_contact };
-            let doubt = member.fenced.then_some("fenced: its state differs from that of the majority");
+            let fenced = member.fenced.then(|| "fenced: its state differs from that of the majority".to_owned());
+            let doubt = fenced.or_else(|| member.progress?.fault());
             (member.peer.id, condition(silent, member.lag, status.last_log_index, doubt))
         };
         Conditions { members: status.members.iter().map(one).collect(), is_of_leader: true }
@@ -83,9 +82,11 @@ impl Conditions {
         let one = |server: &ServerReport| {
             let silent = if server.leader { Duration::ZERO } else { Duration::from_micros(server.last_contact_us) };
             let lag = end.saturating_sub(server.last_index);
-            // The member answers and has the log, but the leader considers it unhealthy: it is fenced, or the limits of
-            // autopilot are stricter.
-            let doubt = (server.alive && !server.healthy).then_some("unhealthy: see `konsulctl autopilot state`");
+            // The member answers, but it does not keep up, is fenced, or exceeds the limits of autopilot.
+            let doubt = (server.alive && !server.healthy).then(|| match lag {
+                0 => "unhealthy: see `konsulctl doctor`".to_owned(),
+                lag => format!("{lag} entries behind"),
+            });
             (server.id, condition(Some(silent), Some(lag), end, doubt))
         };
         Conditions { members: report.servers.iter().map(one).collect(), is_of_leader: true }
@@ -113,20 +114,17 @@ impl Conditions {
     }
 }
 
-/// Rates a member by the time since its last answer to the leader and by the number of entries it is behind. `end`: the last entry of the
-/// leader.
-fn condition(silent: Option<Duration>, lag: Option<u64>, end: u64, doubt: Option<&str>) -> Condition {
+/// Rates a member by the time since its last answer to the leader. `end`: the last entry of the leader. `doubt`: why the leader does not
+/// count on it although it answers.
+fn condition(silent: Option<Duration>, lag: Option<u64>, end: u64, doubt: Option<String>) -> Condition {
     let (state, problem) = match (silent, lag) {
         (None, _) => (MemberState::Down, Some("it has not answered this leader yet".to_owned())),
         (Some(silent), _) if silent > CONTACT_HEALTHY_MAX => {
             (MemberState::Down, Some(format!("silent for {} s", silent.as_secs())))
         }
         (Some(_), None) => (MemberState::Unhealthy, Some("the state of its log is not known yet".to_owned())),
-        (Some(_), Some(lag)) if lag > LAG_HEALTHY_MAX => {
-            (MemberState::Unhealthy, Some(format!("{lag} entries behind")))
-        }
         (Some(_), Some(_)) => match doubt {
-            Some(doubt) => (MemberState::Unhealthy, Some(doubt.to_owned())),
+            Some(doubt) => (MemberState::Unhealthy, Some(doubt)),
             None => (MemberState::Alive, None),
         },
     };

@@ -271,6 +271,7 @@ mod tests {
             lag,
             last_contact: Some(Duration::from_millis(contact_ms)),
             fenced: false,
+            progress: None,
         }
     }
 
@@ -289,7 +290,7 @@ mod tests {
             commit_index: 9,
             applied_index: 9,
             snapshot_index: 0,
-            contact: raft::Contact { known_leader: true, is_leader: true, since_heard: Some(Duration::ZERO) },
+            contact: raft::Contact { is_leader: true, ..raft::Contact::aged(true, Duration::ZERO) },
             leader: Some(members[0].peer.clone()),
             voter_sets: vec![members.iter().filter(|m| m.voter).map(|m| m.peer.id).collect()],
             settled: true,
@@ -376,7 +377,7 @@ mod tests {
         let table = [
             (server(3, 12_000, 5_000, false), MemberState::Down, "silent for 12 s"),
             (server(3, 40, 3_000, false), MemberState::Unhealthy, "2000 entries behind"),
-            (server(3, 40, 5_000, false), MemberState::Unhealthy, "unhealthy: see `konsulctl autopilot state`"),
+            (server(3, 40, 5_000, false), MemberState::Unhealthy, "unhealthy: see `konsulctl doctor`"),
         ];
         for (third, state, problem) in table {
             let status = told(server(2, 40, 5_000, true), third);

@@ -110,7 +110,7 @@ async fn renew(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let session = tokio::select! {
         biased;
         session = current => session?,
-        Some(session) = renewable_despite_disk(context, request, id) => Some(session),
+        Some(session) = renewable_while_behind(context, request, id) => Some(session),
     };
     let renewed = match session {
         Some(Renewable { shown, has_ttl }) if !has_ttl || consensus.sessions().renew(id).await? => Some(shown),
@@ -138,10 +138,10 @@ fn renewable(
     Ok(Some(Renewable { shown: query::shown(&row), has_ttl: row.value.ttl_ms != 0 }))
 }
 
-/// Checks a renewal against the old state of a node that waits for its disk, so that its clients keep their locks. The leader confirms the
+/// Checks a renewal against the old state of a node that is behind, so that its clients keep their locks. The leader confirms the
 /// rights here, and the session when it renews it. Returns `None` if only the current state can decide.
-async fn renewable_despite_disk(context: &Context, request: &ApiRequest<'_>, id: [u8; 16]) -> Option<Renewable> {
-    let taken = context.cluster.consensus.sessions().rights_taken_if_disk_waits().await;
+async fn renewable_while_behind(context: &Context, request: &ApiRequest<'_>, id: [u8; 16]) -> Option<Renewable> {
+    let taken = context.cluster.consensus.sessions().rights_taken_if_behind().await;
     let view = context.view(Consistency::Stale).await.ok()?;
     if view.rights_taken().ok()? < taken {
         return None;

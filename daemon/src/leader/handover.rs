@@ -1,11 +1,11 @@
-//! A leader with a full disk refuses writes for the whole cluster, and one with a stalled disk answers none. It therefore transfers
-//! leadership to a voter with a better disk.
+//! A leader with a full disk refuses writes for the whole cluster, and one without progress answers none. It therefore transfers
+//! leadership to a voter that does better.
 
-use crate::raft::{Consensus, DiskFault};
+use crate::raft::{Consensus, LeaderFault};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Pause between two checks of the disk.
+/// Pause between two checks.
 const LOOK: Duration = Duration::from_millis(250);
 /// Pause after a failed transfer, because each attempt costs this leader its lease.
 const AGAIN: Duration = Duration::from_secs(10);
@@ -15,19 +15,20 @@ pub(super) async fn run(consensus: Consensus, stop: CancellationToken) {
     let mut pause = LOOK;
     while stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
         pause = LOOK;
-        // This disk works, or no other one is better.
+        // This leader works, or no other one is better.
         let Some((fault, moved)) = consensus.membership().give_way().await else { continue };
         let (fault, better) = match fault {
-            DiskFault::Full => ("full", "free space"),
-            DiskFault::Stalled => ("stalled", "a faster disk"),
+            LeaderFault::DiskFull => ("the disk is full", "free space"),
+            LeaderFault::DiskStalled => ("the disk is stalled", "a faster disk"),
+            LeaderFault::NoProgress => ("this node makes no progress", "a shorter wait"),
         };
         match moved {
             Ok(to) => {
                 let to = to.info.name;
-                tracing::warn!(to, "the disk is {fault}: leadership was transferred to a member with {better}");
+                tracing::warn!(to, "{fault}: leadership was transferred to a member with {better}");
             }
             Err(error) => {
-                tracing::warn!(%error, "the disk is {fault}, but leadership was not transferred to a member with \
+                tracing::warn!(%error, "{fault}, but leadership was not transferred to a member with \
                                         {better}; the leader tries again");
                 pause = AGAIN;
             }

@@ -41,8 +41,12 @@ impl LogEnds {
 
     /// Returns the time since the log was seen to have grown beyond `matched`, which is the minimum lag. `None`: it was not seen to have grown.
     pub(in crate::raft) fn since(&self, now: Timestamp, matched: u64) -> Option<Duration> {
-        let first_beyond = self.0.partition_point(|(_, end)| *end <= matched);
-        self.0.get(first_beyond).map(|(at, _)| now.since(*at))
+        self.first_beyond(matched).map(|at| now.since(at))
+    }
+
+    /// Returns the time at which the log was first seen to have grown beyond this index.
+    pub(super) fn first_beyond(&self, index: u64) -> Option<Timestamp> {
+        self.0.get(self.0.partition_point(|(_, end)| *end <= index)).map(|(at, _)| *at)
     }
 }
 

@@ -1,0 +1,66 @@
+//! The report of a member about its progress.
+
+use konsul_api::time::millis;
+use konsul_state::{DecodeError, Reader, Writer};
+use std::time::Duration;
+
+/// The progress of a member; see `replica::progress`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Progress {
+    /// How long the oldest entry has waited to be applied, and on the leader, to be committed.
+    pub waited: Duration,
+    /// The wait from which on the member is stalled.
+    pub limit: Duration,
+    /// The reason why it would refuse the next entry. In an idle cluster, no entry shows that.
+    pub refusal: Option<EntryRefusal>,
+}
+
+/// The reason why a member stores no entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EntryRefusal {
+    DiskFull,
+    DiskReadOnly,
+}
+
+impl Progress {
+    pub fn is_stalled(&self) -> bool {
+        self.waited >= self.limit
+    }
+
+    /// Describes the wait if the member is stalled.
+    pub fn stall(&self) -> Option<String> {
+        self.is_stalled().then(|| format!("a log entry has waited for {} s", self.waited.as_secs()))
+    }
+
+    /// Returns the reason why the cluster cannot count on the member, if there is one.
+    pub fn fault(&self) -> Option<String> {
+        match self.refusal {
+            Some(EntryRefusal::DiskFull) => Some("its disk is full".to_owned()),
+            Some(EntryRefusal::DiskReadOnly) => Some("its disk is read-only".to_owned()),
+            None => self.stall(),
+        }
+    }
+
+    pub(super) fn put(&self, out: &mut Writer) {
+        out.u64(millis(self.waited));
+        out.u64(millis(self.limit));
+        out.u8(match self.refusal {
+            None => 0,
+            Some(EntryRefusal::DiskFull) => 1,
+            Some(EntryRefusal::DiskReadOnly) => 2,
+        });
+    }
+
+    pub(super) fn read(from: &mut Reader<'_>) -> Result<Progress, DecodeError> {
+        Ok(Progress {
+            waited: Duration::from_millis(from.u64("wait")?),
+            limit: Duration::from_millis(from.u64("limit of the wait")?),
+            refusal: match from.u8("refusal")? {
+                0 => None,
+                1 => Some(EntryRefusal::DiskFull),
+                2 => Some(EntryRefusal::DiskReadOnly),
+                found => return Err(DecodeError::Unknown { what: "refusal", found: found.into(), known: 2 }),
+            },
+        })
+    }
+}

@@ -1,0 +1,92 @@
+//! Decides whether a leader is in contact with its majority, and whether it sends heartbeats. The simulator runs the same code.
+//!
+//! An acknowledgement counts for the lease from the time of its request, and openraft has one heartbeat in flight for each member. So the
+//! newest acknowledgement is up to two round trips old, and between distant members the lease has short gaps although nothing fails.
+//! Requests wait for the end of a gap. Contact outlasts the lease by a grace period that follows the distance, so that a gap ends neither
+//! the heartbeats nor the duties of the leader. No read and no renewal of a session relies on contact.
+//!
+//! A leader without contact falls silent. Otherwise the members that still hear it would refuse to vote for another one.
+
+use openraft::Instant;
+use std::time::Duration;
+
+/// A new leader sends heartbeats for this many leases without an acknowledgement, because it has to connect first.
+const LEASES_TO_CONNECT: u32 = 3;
+/// A leader without contact is silent for this many leases, which is enough for an election. Then it tries again for as long.
+const LEASES_SILENT: u32 = 2;
+
+/// The contact of a leader with its majority. `I` is the clock.
+#[derive(Debug)]
+pub struct QuorumContact<I = openraft_rt_tokio::TokioInstant> {
+    lease: Duration,
+    term: Option<Term<I>>,
+}
+
+#[derive(Debug)]
+struct Term<I> {
+    number: u64,
+    /// The time of the newest request that a majority has acknowledged.
+    acked: Option<I>,
+    contact_until: I,
+}
+
+impl<I: Instant> QuorumContact<I> {
+    pub fn new(lease: Duration) -> QuorumContact<I> {
+        QuorumContact { lease, term: None }
+    }
+
+    /// Records the newest acknowledgement of the leader of this term. Returns by how much the contact outlasts the lease.
+    pub fn observe(&mut self, number: u64, acked: Option<I>, now: I) -> Duration {
+        self.term.take_if(|term| term.number != number);
+        let contact_until = now + self.lease * LEASES_TO_CONNECT;
+        let term = self.term.get_or_insert(Term { number, acked: None, contact_until });
+        let Some(acked) = acked else { return Duration::ZERO };
+        let delay = now.saturating_duration_since(acked);
+        // A leader whose acknowledgements are always too late for a lease can do nothing, and has to give way.
+        if term.acked.replace(acked) != Some(acked) && delay < self.lease {
+            term.contact_until = now + delay + self.lease;
+        }
+        term.contact_until.saturating_duration_since(acked + self.lease)
+    }
+
+    /// Whether the leader of the last observed term sends heartbeats at this time.
+    pub fn sends_heartbeats(&self, now: I) -> bool {
+        let Some(term) = self.term.as_ref().filter(|term| now >= term.contact_until) else { return true };
+        let without_contact = now.saturating_duration_since(term.contact_until);
+        (without_contact.as_nanos() / (self.lease * LEASES_SILENT).as_nanos()) % 2 == 1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use openraft_rt_tokio::TokioInstant;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn the_grace_period_follows_the_distance_and_ends_with_the_acknowledgements() {
+        let start = TokioInstant::now();
+        let at = |ms: u32| start + MS * ms;
+        for (round_trip, grace) in [(1, 2), (150, 300)] {
+            let mut contact = QuorumContact::new(MS * 350);
+            assert_eq!(contact.observe(1, Some(at(0)), at(round_trip)), MS * grace);
+            assert_eq!(contact.observe(1, Some(at(0)), at(300)), MS * grace, "the same acknowledgement");
+            let end = 350 + grace;
+            let sends = [end - 1, end, end + 699, end + 700].map(|ms| contact.sends_heartbeats(at(ms)));
+            assert_eq!(sends, [true, false, false, true]);
+        }
+    }
+
+    #[test]
+    fn an_acknowledgement_that_grants_no_lease_is_no_contact() {
+        let start = TokioInstant::now();
+        let at = |ms: u32| start + MS * ms;
+        let mut contact = QuorumContact::new(MS * 350);
+        contact.observe(1, Some(at(0)), at(0));
+        assert_eq!(contact.observe(1, Some(at(100)), at(450)), Duration::ZERO);
+        assert!(!contact.sends_heartbeats(at(450)));
+        contact.observe(2, None, at(500));
+        assert!(contact.sends_heartbeats(at(1_500)), "a new leader has time to connect");
+    }
+}

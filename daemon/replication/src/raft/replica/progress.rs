@@ -1,0 +1,269 @@
+//! The one measure of a server's health: how long the oldest entry that it knows of has waited to be applied, and on the leader, to be
+//! committed. It does not depend on the cause. The conditions of disks only explain it.
+//!
+//! A server is *stalled* if that wait exceeds its limit. Then it is not ready, and does not count towards the failure tolerance. It is
+//! *outpaced* if other servers are clearly faster, too. Only then do its agents and its leadership move, because during a large restore or on
+//! slow storage all servers wait alike.
+
+use super::super::messages::Progress;
+use super::disk::STALLED;
+use super::log_ends::LogEnds;
+use crate::clock::Timestamp;
+use konsul_api::sync::lock;
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Another server is clearly faster if its longest wait fits this many times into that of this one.
+pub(in crate::raft) const FASTER: u32 = 4;
+/// It is also clearly faster if it has waited this much less, so that a long stall of all servers does not excuse the last one for hours.
+const HEAD_START_MAX: Duration = Duration::from_secs(30);
+/// The report of a member is ignored after this time.
+const REPORT_LIFETIME: Duration = Duration::from_secs(2);
+/// The value of a time while no entry waits.
+const NO_WAIT: u64 = u64::MAX;
+
+/// The positions of this node in the log at one time.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::raft) struct Sample {
+    pub(in crate::raft) committed: u64,
+    pub(in crate::raft) applied: u64,
+    /// Whether this node leads, and has writes that are not committed yet.
+    pub(in crate::raft) has_uncommitted: bool,
+    /// Whether this node has won an election, and no majority has acknowledged it yet. No wait before that counts against it: otherwise a slow
+    /// election would cause the next one.
+    pub(in crate::raft) is_taking_office: bool,
+}
+
+/// The last report of another member.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::raft) struct MemberProgress {
+    pub(in crate::raft) progress: Progress,
+    /// Whether it has the space to accept writes as the leader.
+    pub(in crate::raft) has_space: bool,
+    /// Its longest wait for an entry or for its disk, since the present wait of this node began.
+    pub(in crate::raft) longest_wait: Duration,
+    pub(in crate::raft) received: Timestamp,
+}
+
+impl MemberProgress {
+    /// Whether this member works, and is clearly faster than a node that has waited for this long.
+    pub(in crate::raft) fn is_faster(&self, waited: Duration) -> bool {
+        let enough = self.longest_wait.saturating_mul(FASTER).min(self.longest_wait + HEAD_START_MAX);
+        self.progress.fault().is_none() && waited >= enough
+    }
+}
+
+/// The progress of this node, and the reports of the others. `tracker` writes it, and requests read only atomics.
+#[derive(Debug)]
+pub(in crate::raft) struct ProgressMeter {
+    /// The highest index that is known to be committed. This node may lack the entry.
+    committed: AtomicU64,
+    /// The time at which the oldest entry that is not applied was known to be committed, in nanoseconds of the process clock.
+    unapplied_since: AtomicU64,
+    history: Mutex<History>,
+    is_outpaced: watch::Sender<bool>,
+}
+
+#[derive(Debug, Default)]
+struct History {
+    commits: LogEnds,
+    /// The time at which this node last took office as the leader.
+    took_office: Timestamp,
+    /// The commit index of this leader, and the time since which it has not advanced although writes wait. It counts from the last commit,
+    /// because a leader that works through a backlog commits what it is given.
+    uncommitted: Option<(u64, Timestamp)>,
+    /// The additional time that the uncommitted writes may take because of their size.
+    transfer_time: Duration,
+    members: BTreeMap<u64, MemberProgress>,
+}
+
+impl Default for ProgressMeter {
+    fn default() -> ProgressMeter {
+        ProgressMeter {
+            committed: AtomicU64::new(0),
+            unapplied_since: AtomicU64::new(NO_WAIT),
+            history: Mutex::default(),
+            is_outpaced: watch::Sender::new(false),
+        }
+    }
+}
+
+impl ProgressMeter {
+    /// Records the commit index in the message of a leader.
+    pub(in crate::raft) fn learn_committed(&self, index: u64) {
+        self.committed.fetch_max(index, Ordering::Relaxed);
+    }
+
+    /// Records the positions of this node. `transfer_time`: how long its uncommitted writes may take on a slow link.
+    pub(in crate::raft) fn sample(&self, now: Timestamp, sample: Sample, transfer_time: Duration) {
+        self.learn_committed(sample.committed);
+        let committed = self.committed.load(Ordering::Relaxed);
+        let mut history = lock(&self.history);
+        history.commits.look(now, committed);
+        if sample.is_taking_office {
+            history.took_office = now;
+            history.uncommitted = None;
+        }
+        let since = history.commits.first_beyond(sample.applied).map(|since| since.max(history.took_office));
+        self.unapplied_since.store(since.map_or(NO_WAIT, Timestamp::as_nanos), Ordering::Relaxed);
+        let unchanged = history.uncommitted.filter(|(index, _)| *index == committed);
+        history.uncommitted = sample.has_uncommitted.then(|| unchanged.unwrap_or((committed, now)));
+        history.transfer_time = if sample.has_uncommitted { transfer_time.min(STALLED) } else { Duration::ZERO };
+    }
+
+    /// Returns for how long the state of this node has lacked a committed entry.
+    pub(in crate::raft) fn apply_wait(&self, now: Timestamp) -> Duration {
+        match self.unapplied_since.load(Ordering::Relaxed) {
+            NO_WAIT => Duration::ZERO,
+            since => now.since(Timestamp::from_nanos(since)),
+        }
+    }
+
+    /// Returns the measure of progress.
+    pub(in crate::raft) fn waited(&self, now: Timestamp) -> Duration {
+        let commit_wait = lock(&self.history).uncommitted.map(|(_, since)| now.since(since));
+        self.apply_wait(now).max(commit_wait.unwrap_or_default())
+    }
+
+    /// Returns the wait from which on this node is stalled. An entry may wait for the write before its own, so a disk that completes
+    /// its writes slowly extends the limit by two of them.
+    pub(super) fn limit(&self, last_write: Duration) -> Duration {
+        STALLED + last_write.min(STALLED) * 2 + lock(&self.history).transfer_time
+    }
+
+    /// Records the report of a member.
+    pub(in crate::raft) fn record(&self, id: u64, report: MemberProgress) {
+        let own_wait = self.waited(report.received);
+        let members = &mut lock(&self.history).members;
+        // An older report describes the time before this wait.
+        members.retain(|_, known| report.received.since(known.received) < own_wait.max(REPORT_LIFETIME));
+        let before = members.get(&id).filter(|known| report.received.since(known.received) < own_wait);
+        let longest_wait = before.map_or(Duration::ZERO, |known| known.longest_wait).max(report.longest_wait);
+        members.insert(id, MemberProgress { longest_wait: longest_wait.min(own_wait), ..report });
+    }
+
+    /// Returns the current reports of the other members, by node id.
+    pub(in crate::raft) fn members(&self, now: Timestamp) -> BTreeMap<u64, MemberProgress> {
+        let mut members = lock(&self.history).members.clone();
+        members.retain(|_, known| now.since(known.received) < REPORT_LIFETIME);
+        members
+    }
+
+    /// Returns the progress of a member whose log ends at `matched`, as its leader knows it. The log counts even without a report: the
+    /// member may have just started, or run a version before 0.5.0. A new leader does not know the log yet.
+    pub(super) fn of_member(&self, id: u64, matched: Option<u64>, now: Timestamp) -> Progress {
+        let unreported = Progress { waited: Duration::ZERO, limit: STALLED, refusal: None };
+        let reported = self.members(now).get(&id).map_or(unreported, |known| known.progress);
+        let missing_for =
+            matched.and_then(|matched| lock(&self.history).commits.since(now, matched)).unwrap_or_default();
+        Progress { waited: reported.waited.max(missing_for), ..reported }
+    }
+
+    /// Records whether other servers have a clearly newer state. Returns whether that has changed.
+    pub(in crate::raft) fn set_outpaced(&self, is_outpaced: bool) -> bool {
+        self.is_outpaced.send_if_modified(|known| std::mem::replace(known, is_outpaced) != is_outpaced)
+    }
+
+    pub(in crate::raft) fn is_outpaced(&self) -> bool {
+        *self.is_outpaced.borrow()
+    }
+
+    pub(in crate::raft) async fn until_outpaced(&self) {
+        // The sender lives as long as this value.
+        drop(self.is_outpaced.subscribe().wait_for(|is_outpaced| *is_outpaced).await);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn at(s: u32) -> Timestamp {
+        Timestamp::from_start(SECOND * s)
+    }
+
+    fn sampled(meter: &ProgressMeter, s: u32, [committed, applied]: [u64; 2], has_uncommitted: bool) -> u64 {
+        meter.sample(at(s), Sample { committed, applied, has_uncommitted, is_taking_office: false }, Duration::ZERO);
+        meter.waited(at(s)).as_secs()
+    }
+
+    fn report(s: u32, waited_s: u32) -> MemberProgress {
+        let progress = Progress { waited: SECOND * waited_s, limit: STALLED, refusal: None };
+        MemberProgress { progress, has_space: true, longest_wait: progress.waited, received: at(s) }
+    }
+
+    #[test]
+    fn one_old_entry_is_a_stall_but_many_new_ones_and_an_idle_log_are_not() {
+        let meter = ProgressMeter::default();
+        assert_eq!(sampled(&meter, 1, [5, 5], false), 0);
+        assert_eq!(sampled(&meter, 900, [5, 5], false), 0);
+        assert_eq!(sampled(&meter, 901, [90_000, 5], false), 0);
+        meter.learn_committed(90_001);
+        assert_eq!(sampled(&meter, 902, [90_000, 90_000], false), 0);
+        assert_eq!(sampled(&meter, 910, [90_000, 90_000], false), 8, "only a heartbeat has named the entry");
+        assert_eq!(sampled(&meter, 911, [90_001, 90_001], false), 0);
+    }
+
+    #[test]
+    fn a_leader_waits_from_its_last_commit() {
+        let meter = ProgressMeter::default();
+        let waits = [(1, 5), (3, 5), (4, 6), (9, 6)].map(|(s, index)| sampled(&meter, s, [index, index], true));
+        assert_eq!(waits, [0, 2, 0, 5]);
+        assert_eq!(meter.apply_wait(at(9)), Duration::ZERO, "its state is current");
+        assert_eq!(sampled(&meter, 10, [6, 6], false), 0, "it no longer leads");
+    }
+
+    #[test]
+    fn the_time_of_an_election_does_not_count_against_its_winner() {
+        let meter = ProgressMeter::default();
+        sampled(&meter, 1, [6, 5], true);
+        let elected = Sample { committed: 6, applied: 5, has_uncommitted: true, is_taking_office: true };
+        meter.sample(at(8), elected, Duration::ZERO);
+        assert_eq!(sampled(&meter, 9, [6, 5], true), 1);
+    }
+
+    #[test]
+    fn slow_disks_and_large_writes_extend_the_limit_within_bounds() {
+        let meter = ProgressMeter::default();
+        assert_eq!([0, 2, 600].map(|s| meter.limit(SECOND * s).as_millis()), [2_500, 6_500, 7_500]);
+        meter.sample(
+            at(1),
+            Sample { committed: 1, applied: 1, has_uncommitted: true, is_taking_office: false },
+            SECOND * 600,
+        );
+        assert_eq!(meter.limit(Duration::ZERO), SECOND * 5);
+    }
+
+    #[test]
+    fn a_member_that_has_needed_nearly_as_long_is_not_faster() {
+        // The time for which the other member waits as well, and the wait of this node from which on the other one is faster.
+        for (shared_s, faster_from_s) in [(0, 1), (3, 12), (100, 130)] {
+            let meter = ProgressMeter::default();
+            meter.record(2, report(0, 500));
+            sampled(&meter, 0, [6, 5], false);
+            let is_faster = |s: &u32| {
+                meter.record(2, report(*s, if *s <= shared_s { *s } else { 0 }));
+                meter.members(at(*s))[&2].is_faster(meter.waited(at(*s)))
+            };
+            assert_eq!((1..200).find(is_faster), Some(faster_from_s));
+        }
+    }
+
+    #[test]
+    fn the_leader_judges_a_member_by_its_log_and_by_its_report() {
+        let meter = ProgressMeter::default();
+        sampled(&meter, 1, [5, 5], false);
+        sampled(&meter, 2, [6, 6], false);
+        assert_eq!(
+            [Some(5), Some(6), None].map(|matched| meter.of_member(2, matched, at(9)).is_stalled()),
+            [true, false, false]
+        );
+        meter.record(2, report(9, 7));
+        assert!(meter.of_member(2, Some(6), at(9)).is_stalled(), "it stores entries, but does not apply them");
+    }
+}

@@ -1,0 +1,66 @@
+//! Compares the progress of this node with that of the other members. The leader asks them all the time, and another node only while
+//! one of its entries waits.
+
+use super::super::messages::{Answer as _, Answered, Examined, Request};
+use super::super::replica::{MemberProgress, Peer, Replica};
+use crate::peer::Probe;
+use futures_util::future::join_all;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::MissedTickBehavior;
+
+/// The interval between two requests to a member, and the time limit for each.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Collects the reports of the other members until the node stops.
+pub(super) async fn collect(replica: Arc<Replica>) {
+    let mut probes: BTreeMap<u64, Probe> = BTreeMap::new();
+    let mut tick = tokio::time::interval(PROBE_INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let rounds = async {
+        loop {
+            tick.tick().await;
+            let is_needed = replica.leads() || replica.meter().waited(replica.clock.now()) >= PROBE_INTERVAL;
+            let asked = if is_needed { replica.others() } else { Vec::new() };
+            let asked = asked.into_iter().map(|peer| ask(&replica, probes.remove(&peer.id).unwrap_or_default(), peer));
+            probes = join_all(asked).await.into_iter().collect();
+        }
+    };
+    replica.tasks.stop.run_until_cancelled(rounds).await;
+}
+
+/// Records the report of one member. If there is none, its last one expires. Returns the connection for the next round.
+async fn ask(replica: &Replica, mut probe: Probe, peer: Peer) -> (u64, Probe) {
+    let response = probe.call(&replica.pool, (peer.id, &peer.info), &Request::Examine.encode(), PROBE_INTERVAL).await;
+    if let Some(Ok(Ok(examined))) = response.map(|response| Answered::<Examined>::decode(&response))
+        && let Examined { progress: Some(progress), speed: Some(speed), has_room: Some(has_space), standing, .. } =
+            examined
+        && !standing.is_fenced()
+    {
+        let longest_wait = progress.waited.max(speed.slowest_now);
+        let report = MemberProgress { progress, has_space, longest_wait, received: replica.clock.now() };
+        replica.meter().record(peer.id, report);
+    }
+    (peer.id, probe)
+}
+
+/// Decides whether the agents of this node are better served by another one.
+pub(super) fn judge(replica: &Replica) {
+    let now = replica.clock.now();
+    let waited = replica.meter().apply_wait(now);
+    let is_outpaced = waited >= replica.progress().limit && {
+        let members = replica.meter().members(now);
+        // Whatever keeps entries away may keep reports away, too. Then it suffices that a leader has committed the entries.
+        let is_left_out = members.is_empty() && !replica.leads() && replica.contact().known_leader;
+        is_left_out || members.values().any(|member| member.is_faster(waited))
+    };
+    if !replica.meter().set_outpaced(is_outpaced) {
+        return;
+    }
+    if is_outpaced {
+        tracing::warn!(?waited, "this node is behind the other servers, so its agents use another one");
+    } else {
+        tracing::info!("this node serves agents again");
+    }
+}

@@ -1,0 +1,40 @@
+//! Sends agents to another server while this one is clearly behind the others. Clients of this host have no other server, so they wait.
+//!
+//! For an agent, such a server has no leader. The agent then changes to the first server that has one. If it reaches no other server, it
+//! stays, and its writes and stale reads continue. Agents of earlier versions do the same.
+
+use crate::http::context::{ApiRequest, Context};
+use crate::http::protocol::error::{ApiError, ApiResult};
+use crate::http::protocol::headers::{name, value};
+use crate::http::route::{Acl, Method, Route};
+use crate::raft::{self, Consistency, ReadError};
+use std::pin::Pin;
+
+/// Returns whether the request is a read that needs the current state, and may be repeated at another server.
+pub(super) fn is_current_read(context: &Context, route: &Route, request: &ApiRequest<'_>) -> bool {
+    let default = context.host.config.default_consistency;
+    let is_stale = request.options.consistency(default, || context.contact()) == Consistency::Stale;
+    route.method == Method::Get && route.acl != Acl::AgentHost && !is_stale
+}
+
+/// Returns the response for an agent. A current read does not wait for a server that is outpaced or cannot store entries.
+pub(super) async fn for_agent(
+    context: &Context,
+    is_current_read: bool,
+    response: Pin<&mut impl Future<Output = ApiResult>>,
+) -> ApiResult {
+    let consensus = &context.cluster.consensus;
+    let mut response = tokio::select! {
+        biased;
+        response = response => match response {
+            Err(ApiError::Read(ReadError::Full { .. })) if is_current_read => Err(ReadError::Outpaced.into()),
+            response => response,
+        },
+        () = raft::until_outpaced(consensus), if is_current_read => Err(ReadError::Outpaced.into()),
+    }?;
+    if raft::is_outpaced(consensus) {
+        // Otherwise the agent would take this response as proof that its cache is current.
+        response.headers_mut().insert(name::KNOWN_LEADER, value::FALSE);
+    }
+    Ok(response)
+}

@@ -1,0 +1,87 @@
+//! Distant voters need no setting. `KONSUL_TEST_IDLE_SECONDS` is the time for which each distance is observed.
+
+use crate::support::cluster::Entry;
+use crate::support::wait::so;
+use crate::support::{Cluster, Options, Timing, ask, konsulctl, wait_until};
+use konsul_api::problems::Problems;
+use konsul_api::session::SessionCreated;
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Runtime;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
+
+/// Relays connections, and delays both directions. Not every kernel can delay packets.
+async fn relay(listener: TcpListener, to: SocketAddr, delay: Duration) {
+    while let Ok((mut client, _)) = listener.accept().await {
+        tokio::spawn(async move {
+            let mut server = TcpStream::connect(to).await?;
+            client.set_nodelay(true)?;
+            server.set_nodelay(true)?;
+            let [(from_client, to_client), (from_server, to_server)] = [client.split(), server.split()];
+            tokio::try_join!(copy(from_client, to_server, delay), copy(from_server, to_client, delay))
+        });
+    }
+}
+
+async fn copy(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, delay: Duration) -> io::Result<()> {
+    let (sender, mut in_transit) = mpsc::channel(256);
+    let receive = async move {
+        let mut buffer = vec![0; 16 << 10];
+        while let length @ 1.. = from.read(&mut buffer).await? {
+            sender.send((Instant::now() + delay, buffer[..length].to_vec())).await.map_err(io::Error::other)?;
+        }
+        Ok(())
+    };
+    let deliver = async move {
+        while let Some((due, bytes)) = in_transit.recv().await {
+            sleep_until(due).await;
+            to.write_all(&bytes).await?;
+        }
+        to.shutdown().await
+    };
+    tokio::try_join!(receive, deliver).map(drop)
+}
+
+fn stays_quiet(round_trip: Duration) {
+    let entry = Entry::Own("form = \"init\"".to_owned());
+    let cluster = Cluster::prepare(Options { nodes: 3, entry, timing: Timing::Lan, ..Options::default() });
+    let relays = Runtime::new().unwrap();
+    for node in &cluster.nodes {
+        let listener = relays.block_on(TcpListener::bind((node.http.ip(), 8301))).unwrap();
+        node.replace_in_config("[peer]\n", &format!("[peer]\nadvertise = \"{}\"\n", listener.local_addr().unwrap()));
+        relays.spawn(relay(listener, SocketAddr::new(node.http.ip(), 8300), round_trip / 2));
+        node.start();
+        node.wait_waiting();
+    }
+    konsulctl::enter(&cluster.nodes);
+    cluster.wait_healthy();
+    let follower = &cluster.nodes[cluster.followers()[0]];
+    let session = wait_until("a session that depends on the health of its host", || {
+        let reply = ask(follower, "", "PUT /v1/session/create", "{}");
+        so(reply.status == 200, reply.to_string()).map(|()| reply.json::<SessionCreated>().id)
+    });
+    let term = cluster.wait_healthy().node.term;
+    let idle_s = std::env::var("KONSUL_TEST_IDLE_SECONDS").map_or(10, |seconds| seconds.parse().unwrap());
+    let end = Instant::now() + Duration::from_secs(idle_s);
+    for node in cluster.nodes.iter().cycle().take_while(|_| Instant::now() < end) {
+        let found: Problems = ask(node, "", "GET /v1/cluster/problems?stale", "").json();
+        assert_eq!(found.count, 0, "{}: {}", node.name, found.headline);
+    }
+    assert_eq!(cluster.wait_healthy().node.term, term);
+    assert_eq!(ask(follower, "", &format!("PUT /v1/session/renew/{session}"), "").status, 200);
+}
+
+#[test]
+fn voters_70_ms_apart_keep_their_leader_and_their_sessions() {
+    stays_quiet(Duration::from_millis(70));
+}
+
+#[test]
+fn voters_150_ms_apart_keep_their_leader_and_their_sessions() {
+    stays_quiet(Duration::from_millis(150));
+}
