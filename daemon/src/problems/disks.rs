@@ -14,6 +14,15 @@ pub(super) fn name(found: &mut Vec<Problem>, status: &ClusterStatus, faults: &BT
             MemberFault::DiskFull => (disk("full"), "fail", String::new(), Reason::DiskFull),
             MemberFault::DiskReadOnly => (disk("read-only"), "fail", String::new(), Reason::DiskReadOnly),
             MemberFault::DiskStalled(stall) => (disk("stalled"), "wait", stall.clone(), Reason::DiskStalled),
+            MemberFault::RepeatedHandovers(count) => {
+                let cause = format!("it handed over {count} times in ten minutes; check the MTU between the servers");
+                (
+                    format!("the member {name} repeatedly made no progress as the leader"),
+                    "may fail",
+                    cause,
+                    Reason::NoProgress,
+                )
+            }
             // No member makes progress without a leader.
             MemberFault::NoProgress(_) if status.leader.is_none() => continue,
             MemberFault::NoProgress(progress) => {

@@ -221,10 +221,13 @@ fn a_stalled_or_restarted_server_reports_the_age_of_its_state() {
     let leader = &cluster.nodes[cluster.leader()];
     let follower = &cluster.nodes[cluster.followers()[0]];
     let stalled = stall_apply(follower);
+    let mut watcher = follower.client();
+    let watch = std::thread::spawn(move || watcher.get("/v1/kv/a?max_stale=2s&index=999999&wait=5s").unwrap().status);
     assert!(leader.client().put("a", "", b"new").unwrap().is_true());
     wait_waited(follower, 3.0);
     assert!(age_ms(follower).unwrap() >= 3_000);
     assert_eq!(follower.client().get("/v1/kv/a?max_stale=2s").unwrap().status, 503);
+    assert_eq!(watch.join().unwrap(), 503, "a blocking query has the same limit");
     wait_until("it is not ready", || follower.ready().and_then(|(code, _)| so(code == 503, "it is ready")));
     let to = json!({ "to": follower.name }).to_string();
     let assert_no_successor = || {
@@ -250,6 +253,32 @@ fn a_restart_in_an_idle_cluster_needs_proof_that_the_others_store_entries() {
     konsulctl::done(other, "cluster can-restart --wait 1m");
     let _frozen = mount::freeze(frozen.data_dir.parent().unwrap());
     konsulctl::failed(other, "cluster can-restart --hand-over");
+}
+
+#[test]
+fn leaders_that_lose_large_writes_in_turn_are_a_lasting_problem() {
+    if let Some(why) = net::missing() {
+        return skip(&why);
+    }
+    let cluster = Cluster::with(Options { nodes: 3, net: true, timing: Timing::Lan, ..Options::default() });
+    let mut former = Vec::new();
+    let twice = loop {
+        let leader = cluster.leader();
+        cluster.net().drop_large_packets(leader + 1);
+        drop(attempt(&cluster.nodes[leader], "PUT", "/v1/kv/large", &LARGE));
+        cluster.leader_among(&cluster.but(&[leader]));
+        cluster.net().heal();
+        cluster.wait_healthy();
+        former.push(leader);
+        if cluster.nodes[leader].log_text().matches("this node makes no progress").count() > 1 {
+            break &cluster.nodes[leader];
+        }
+        assert!(former.len() < 10, "no leader handed over twice: {former:?}");
+    };
+    wait_until("the headline names that server", || {
+        let found = attempt(&cluster.nodes[0], "GET", "/v1/cluster/problems", b"")?;
+        so(found.contains(&format!("{} repeatedly made no progress", twice.name)), found)
+    });
 }
 
 #[test]

@@ -369,6 +369,8 @@ pub async fn until_outpaced(consensus: &Consensus) {
 pub async fn begin_drain(consensus: &Consensus) {
     consensus.inner.replica.participation.set_draining();
     consensus.membership().hand_over().await;
+    // Distant members may still have writes on the way to this node, if it led a moment ago.
+    tokio::time::sleep(consensus.inner.replica.storage.log.patience().network_time()).await;
 }
 
 /// Builds the replica and the parts on top of it, and starts their tasks.

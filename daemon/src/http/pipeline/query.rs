@@ -43,13 +43,16 @@ pub(super) async fn answer(
             let wait = with_jitter(request.options.wait);
             // If the token expires while its client waits, the wait ends then, and the rights are checked again.
             let wait = left.map_or(wait, |left| wait.min(left));
-            let consistency =
-                request.options.consistency(context.host.config.default_consistency, || context.contact());
-            tokio::select! {
+            let answered = tokio::select! {
                 biased;
                 answered = Box::pin(context.blocking.answer(question, &permit, seen, wait)) => answered?,
-                error = context.blocking.without_leader(), if consistency != Consistency::Stale => return Err(error),
+                error = until_outdated(context, request), if has_age_limit(request) || !may_be_stale(context, request) => return Err(error),
+            };
+            if has_age_limit(request) {
+                // The state may have become too old during the wait.
+                context.permit(request.options).await?;
             }
+            answered
         }
     };
     let mut response = respond(context, request, answer)?;
@@ -62,6 +65,25 @@ pub(super) async fn answer(
         Validity { state: at, left }.put(response.headers_mut());
     }
     Ok(response)
+}
+
+fn has_age_limit(request: &ApiRequest<'_>) -> bool {
+    request.query.has("max_stale")
+}
+
+/// Whether the client accepts the state that this node has now.
+pub(super) fn may_be_stale(context: &Context, request: &ApiRequest<'_>) -> bool {
+    request.options.consistency(context.host.config.default_consistency, || context.contact()) == Consistency::Stale
+}
+
+/// Returns the error for a waiting client when this node misses changes, and the client does not accept that.
+async fn until_outdated(context: &Context, request: &ApiRequest<'_>) -> ApiError {
+    loop {
+        let error = context.blocking.without_leader().await;
+        if !may_be_stale(context, request) {
+            return error;
+        }
+    }
 }
 
 /// The result of a read on a thread that serves requests.

@@ -86,6 +86,9 @@ impl Membership {
         let from = self.replica.leader().filter(|_| self.replica.leads())?;
         let by_disk = heir_with_better_disk(&self.replica, &from).await;
         let (fault, heir) = by_disk.or_else(|| outpacing_heir(&self.replica))?;
+        if fault == LeaderFault::NoProgress {
+            self.replica.meter().note_handover(self.replica.clock.now());
+        }
         let moved = transfer(&self.replica, from, Successor::Preferred(heir)).await;
         Some((fault, moved.map(|(_, to, _)| to)))
     }

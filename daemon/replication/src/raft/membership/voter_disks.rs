@@ -61,7 +61,10 @@ impl MemberDisk {
             Room::Full => Some(MemberFault::DiskFull),
             Room::Stalled => self.speed?.stall.map(MemberFault::DiskStalled),
             Room::Behind => self.progress.map(MemberFault::NoProgress),
-            Room::Enough | Room::Unknown | Room::Silent => None,
+            Room::Enough => {
+                Some(self.progress?.handovers).filter(|count| *count > 1).map(MemberFault::RepeatedHandovers)
+            }
+            Room::Unknown | Room::Silent => None,
         }
     }
 
@@ -87,6 +90,8 @@ pub enum MemberFault {
     DiskStalled(String),
     /// The member is stalled, and its disk does not explain that.
     NoProgress(Progress),
+    /// The member was stalled as the leader this many times in the last ten minutes.
+    RepeatedHandovers(usize),
 }
 
 /// The disks of all members. Cheap to clone.

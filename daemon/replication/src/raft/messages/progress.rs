@@ -13,6 +13,9 @@ pub struct Progress {
     pub limit: Duration,
     /// The reason why it would refuse the next entry. In an idle cluster, no entry shows that.
     pub refusal: Option<EntryRefusal>,
+    /// How often it gave up leadership for lack of progress in the last ten minutes. The next leader discards the entries that waited, so
+    /// only this number shows a fault that concerns some writes.
+    pub handovers: usize,
 }
 
 /// The reason why a member stores no entries.
@@ -49,6 +52,7 @@ impl Progress {
             Some(EntryRefusal::DiskFull) => 1,
             Some(EntryRefusal::DiskReadOnly) => 2,
         });
+        out.usize(self.handovers);
     }
 
     pub(super) fn read(from: &mut Reader<'_>) -> Result<Progress, DecodeError> {
@@ -61,6 +65,7 @@ impl Progress {
                 2 => Some(EntryRefusal::DiskReadOnly),
                 found => return Err(DecodeError::Unknown { what: "refusal", found: found.into(), known: 2 }),
             },
+            handovers: from.usize("hand-overs")?,
         })
     }
 }

@@ -12,6 +12,7 @@ const NO_PROGRESS: Progress = Progress {
     waited: Duration::from_millis(300),
     limit: Duration::from_millis(7),
     refusal: Some(EntryRefusal::DiskReadOnly),
+    handovers: 3,
 };
 
 fn stalled_disk() -> DiskSpeed {
@@ -125,7 +126,7 @@ fn messages_about_states_keep_their_bytes() {
             progress: Some(NO_PROGRESS),
             ..of(None, FenceStatus::Sound, Some(true))
         },
-        "01140131010200 00 01 ac02 07 010177 ac02 07 02",
+        "01140131010200 00 01 ac02 07 010177 ac02 07 02 03",
     );
     keeps_its_bytes(Fenced(true), "011501");
     keeps_its_bytes(Addresses(vec![(3, "h:1".to_owned())]), "011c01 03 03683a31");

@@ -163,6 +163,8 @@ impl ReadGate {
         if watches.applied() >= needed {
             return Ok(());
         }
+        // A raft core that waits for the disk receives no further heartbeats.
+        self.replica.meter().learn_committed(needed.get());
         let left = self.replica.settings.hold.saturating_sub(started.elapsed());
         let is_applied = tokio::select! {
             biased;

@@ -15,7 +15,7 @@ pub(super) use disk::STALLED;
 pub(super) use leadership::{Leadership, PAUSE, Vote};
 pub(super) use log_ends::LogEnds;
 pub(super) use participation::Participation;
-pub(super) use progress::{FASTER, MemberProgress, ProgressMeter, Sample};
+pub(super) use progress::{FASTER, MemberProgress, ProgressMeter, Sample, UNREPORTED};
 pub(super) use status::role_of;
 pub use status::{Contact, MemberStatus, Peer, Role, Status, node_uuid};
 pub(super) use tasks::Tasks;
@@ -101,6 +101,7 @@ impl Replica {
             waited: self.meter().waited(self.clock.now()),
             limit: self.meter().limit(self.disk().last_write()),
             refusal: self.space.is_critical().then_some(refusal),
+            handovers: self.meter().handovers(self.clock.now()),
         }
     }
 

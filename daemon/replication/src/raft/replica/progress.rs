@@ -1,7 +1,7 @@
 //! The one measure of a server's health: how long the oldest entry that it knows of has waited to be applied, and on the leader, to be
 //! committed. It does not depend on the cause. The conditions of disks only explain it.
 //!
-//! A server is *stalled* if that wait exceeds its limit. Then it is not ready, and does not count towards the failure tolerance. It is
+//! A server is *stalled* if that wait exceeds its limit. Then it is a problem, and does not count towards the failure tolerance. It is
 //! *outpaced* if other servers are clearly faster, too. Only then do its agents and its leadership move, because during a large restore or on
 //! slow storage all servers wait alike.
 
@@ -22,6 +22,11 @@ pub(in crate::raft) const FASTER: u32 = 4;
 const HEAD_START_MAX: Duration = Duration::from_secs(30);
 /// The report of a member is ignored after this time.
 const REPORT_LIFETIME: Duration = Duration::from_secs(2);
+/// A hand-over for lack of progress is reported for this long.
+const HANDOVER_MEMORY: Duration = Duration::from_secs(600);
+/// The progress of a member that does not report it.
+pub(in crate::raft) const UNREPORTED: Progress =
+    Progress { waited: Duration::ZERO, limit: STALLED, refusal: None, handovers: 0 };
 /// The value of a time while no entry waits.
 const NO_WAIT: u64 = u64::MAX;
 
@@ -78,6 +83,8 @@ struct History {
     /// The additional time that the uncommitted writes may take because of their size.
     transfer_time: Duration,
     members: BTreeMap<u64, MemberProgress>,
+    /// The times at which this node recently gave up leadership for lack of progress.
+    handovers: Vec<Timestamp>,
 }
 
 impl Default for ProgressMeter {
@@ -134,6 +141,18 @@ impl ProgressMeter {
         STALLED + last_write.min(STALLED) * 2 + lock(&self.history).transfer_time
     }
 
+    /// Records that this node gives up leadership for lack of progress.
+    pub(in crate::raft) fn note_handover(&self, now: Timestamp) {
+        lock(&self.history).handovers.push(now);
+    }
+
+    /// Counts the recent hand-overs.
+    pub(super) fn handovers(&self, now: Timestamp) -> usize {
+        let handovers = &mut lock(&self.history).handovers;
+        handovers.retain(|at| now.since(*at) < HANDOVER_MEMORY);
+        handovers.len()
+    }
+
     /// Records the report of a member.
     pub(in crate::raft) fn record(&self, id: u64, report: MemberProgress) {
         let own_wait = self.waited(report.received);
@@ -155,8 +174,7 @@ impl ProgressMeter {
     /// Returns the progress of a member whose log ends at `matched`, as its leader knows it. The log counts even without a report: the
     /// member may have just started, or run a version before 0.5.0. A new leader does not know the log yet.
     pub(super) fn of_member(&self, id: u64, matched: Option<u64>, now: Timestamp) -> Progress {
-        let unreported = Progress { waited: Duration::ZERO, limit: STALLED, refusal: None };
-        let reported = self.members(now).get(&id).map_or(unreported, |known| known.progress);
+        let reported = self.members(now).get(&id).map_or(UNREPORTED, |known| known.progress);
         let missing_for =
             matched.and_then(|matched| lock(&self.history).commits.since(now, matched)).unwrap_or_default();
         Progress { waited: reported.waited.max(missing_for), ..reported }
@@ -193,7 +211,7 @@ mod tests {
     }
 
     fn report(s: u32, waited_s: u32) -> MemberProgress {
-        let progress = Progress { waited: SECOND * waited_s, limit: STALLED, refusal: None };
+        let progress = Progress { waited: SECOND * waited_s, ..UNREPORTED };
         MemberProgress { progress, has_space: true, longest_wait: progress.waited, received: at(s) }
     }
 

@@ -210,7 +210,11 @@ impl Replica {
             let since = heard.map_or_else(|| "since its start".to_owned(), |age| format!("for {} ms", millis(age)));
             reasons.push(format!("no cluster leader: no contact {since}"));
         }
-        reasons.extend(self.progress().stall().map(|stall| format!("the node does not keep up: {stall}")));
+        // If all servers wait alike, a load balancer has no better one as long as requests do not fail.
+        let progress = self.progress();
+        let is_failing = self.meter().is_outpaced() || progress.waited >= self.settings.hold;
+        reasons
+            .extend(progress.stall().filter(|_| is_failing).map(|stall| format!("the node does not keep up: {stall}")));
         // A full state is the same on every node, and keeps none of them from answering reads.
         reasons.extend(self.space.disk_full().or_else(|| self.disk().stall().map(|stall| stall.to_string())));
         reasons.extend(status.fenced.map(|why| format!("the node is fenced: {why}")));

@@ -2,7 +2,7 @@
 //! one of its entries waits.
 
 use super::super::messages::{Answer as _, Answered, Examined, Request};
-use super::super::replica::{MemberProgress, Peer, Replica};
+use super::super::replica::{MemberProgress, Peer, Replica, UNREPORTED};
 use crate::peer::Probe;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
@@ -34,10 +34,11 @@ pub(super) async fn collect(replica: Arc<Replica>) {
 async fn ask(replica: &Replica, mut probe: Probe, peer: Peer) -> (u64, Probe) {
     let response = probe.call(&replica.pool, (peer.id, &peer.info), &Request::Examine.encode(), PROBE_INTERVAL).await;
     if let Some(Ok(Ok(examined))) = response.map(|response| Answered::<Examined>::decode(&response))
-        && let Examined { progress: Some(progress), speed: Some(speed), has_room: Some(has_space), standing, .. } =
-            examined
+        && let Examined { progress, speed: Some(speed), has_room: Some(has_space), standing, .. } = examined
         && !standing.is_fenced()
     {
+        // Version 0.4.0 reports only its disk.
+        let progress = progress.unwrap_or(UNREPORTED);
         let longest_wait = progress.waited.max(speed.slowest_now);
         let report = MemberProgress { progress, has_space, longest_wait, received: replica.clock.now() };
         replica.meter().record(peer.id, report);

@@ -44,7 +44,9 @@ fn ready(node: NodeState<'_>, request: &ApiRequest<'_>) -> Response<Body> {
 /// Returns the reasons why a host without a server is not ready. It needs a server for nearly every request.
 fn agent_not_ready(agent: &AgentNode) -> Vec<String> {
     let is_connected = agent.upstream.silence().is_some_and(|silence| silence <= SILENCE_MAX);
-    let silent = || format!("no server of the cluster has answered this host for {} s", SILENCE_MAX.as_secs());
+    let silent = || {
+        format!("no server with a leader and a current state has answered this host for {} s", SILENCE_MAX.as_secs())
+    };
     let stopping = agent.stop.is_cancelled().then(|| STOPPING.to_owned());
     (!is_connected).then(silent).into_iter().chain(stopping).collect()
 }
