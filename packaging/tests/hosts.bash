@@ -204,6 +204,15 @@ host_stop() {
   wait_until "host $n is down" 90 is_gone "$pid"
 }
 
+# Replaces host $1, which is off, by a new one with its name and address.
+host_replace() {
+  umount --lazy "$HOSTS_DIR/$1/root"
+  ip -n "$SWITCH" link del "p$1"
+  ip netns del "$HOSTS_NAME-$1"
+  rm -rf "${HOSTS_DIR:?}/$1"
+  host_make "$1" "$(root_of "$SUITE")"
+}
+
 # Returns whether host $1 runs again with another PID 1 than $2.
 has_rebooted() {
   local now

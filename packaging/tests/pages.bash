@@ -1,11 +1,13 @@
 # Types the blocks of a runbook in their order, as a user who needs sudo, and watches an application meanwhile. For bats, after hosts.bash.
 # shellcheck shell=bash
 
-# Splits the page $1 into its blocks of commands.
+# Splits the page $1 into its blocks of commands. With `console` as $2, the blocks with a prompt count, too.
 page_begin() {
   PAGE=$REPO/runbooks/$1.md
   BLOCK=0
-  awk -v to="$BATS_TEST_TMPDIR/block-" '/^```/ { is_in = $0 == "```bash"; count += is_in; next } is_in { print >(to count) }' "$PAGE"
+  awk -v to="$BATS_TEST_TMPDIR/block-" -v also="${2:-bash}" '
+    /^```/ { is_in = $0 == "```bash" || $0 == "```" also; count += is_in; next }
+    is_in { sub(/^\$ /, ""); print >(to count) }' "$PAGE"
 }
 
 # Fails if a block of the page was not typed.
@@ -93,4 +95,35 @@ application_is_whole() {
 minute_after_last_line() {
   local left=$(($(<"$HOSTS_DIR/last-line") + 60 - $(date +%s)))
   ((left <= 0)) || sleep "$left"
+}
+
+form_cluster() {
+  local n
+  wait_until "host 1 answers" 20 is_alive 1
+  on 1 konsulctl cluster init
+  for n in 2 3; do
+    wait_until "host $n answers" 20 is_alive "$n"
+    on 1 konsulctl cluster generate-token | on "$n" konsulctl cluster join -
+  done
+  wait_until "the cluster is healthy" 60 is_well
+}
+
+has_web() { on "$1" konsulctl services web --passing; }
+
+bucket_begin() {
+  local moto
+  moto=$(moto_environment "$REPO")
+  # The simulated S3 runs until its input ends, and this pipe does not end.
+  mkfifo "$HOSTS_DIR/s3"
+  ip netns exec "$SWITCH" "$moto/bin/python" "$REPO/daemon/tests/support/s3.py" "$(address 254)" \
+    <>"$HOSTS_DIR/s3" >"$HOSTS_DIR/s3.told" 2>"$HOSTS_DIR/s3.log" 3>&- &
+  echo $! >"$HOSTS_DIR/s3.pid"
+  wait_until "S3 is served" 60 test -s "$HOSTS_DIR/s3.told"
+}
+
+use_bucket() {
+  jq --raw-output '"[default]\naws_access_key_id = \(.access_key_id)\naws_secret_access_key = \(.secret_access_key)"' "$HOSTS_DIR/s3.told" |
+    on "$1" install -D --mode=0600 /dev/stdin /etc/credstore/aws-credentials
+  jq --raw-output '"KONSUL_BACKUP_TO=s3://backups/konsul\nAWS_REGION=us-east-1\nAWS_ENDPOINT_URL=\(.endpoint)"' "$HOSTS_DIR/s3.told" \
+    >>"$HOSTS_DIR/$1/root/etc/konsul/backup.conf"
 }

@@ -48,38 +48,7 @@ tell() {
   hosts_tell
 }
 
-form_cluster() {
-  local n
-  wait_until "host 1 answers" 20 is_alive 1
-  on 1 konsulctl cluster init
-  for n in 2 3; do
-    wait_until "host $n answers" 20 is_alive "$n"
-    on 1 konsulctl cluster generate-token | on "$n" konsulctl cluster join -
-  done
-  wait_until "the cluster is healthy" 60 is_well
-}
-
 is_leaderless() { [[ $(on "$1" konsulctl cluster status --json | jq .leader) == null ]] && ! on "$1" konsulctl health --ready; }
-
-has_web() { on "$1" konsulctl services web --passing; }
-
-bucket_begin() {
-  local moto
-  moto=$(moto_environment "$REPO")
-  # The simulated S3 runs until its input ends, and this pipe does not end.
-  mkfifo "$HOSTS_DIR/s3"
-  ip netns exec "$SWITCH" "$moto/bin/python" "$REPO/daemon/tests/support/s3.py" "$(address 254)" \
-    <>"$HOSTS_DIR/s3" >"$HOSTS_DIR/s3.told" 2>"$HOSTS_DIR/s3.log" 3>&- &
-  echo $! >"$HOSTS_DIR/s3.pid"
-  wait_until "S3 is served" 60 test -s "$HOSTS_DIR/s3.told"
-}
-
-use_bucket() {
-  jq --raw-output '"[default]\naws_access_key_id = \(.access_key_id)\naws_secret_access_key = \(.secret_access_key)"' "$HOSTS_DIR/s3.told" |
-    on "$1" install -D --mode=0600 /dev/stdin /etc/credstore/aws-credentials
-  jq --raw-output '"KONSUL_BACKUP_TO=s3://backups/konsul\nAWS_REGION=us-east-1\nAWS_ENDPOINT_URL=\(.endpoint)"' "$HOSTS_DIR/s3.told" \
-    >>"$HOSTS_DIR/$1/root/etc/konsul/backup.conf"
-}
 
 # Starts a webhook that appends each message to the file $HOSTS_DIR/messages.
 receiver_begin() {

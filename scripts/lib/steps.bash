@@ -42,6 +42,7 @@ declare -A NEEDS=(
 NEEDS[deploy]="${NEEDS[hosts]} runc umoci"
 NEEDS[typed]=${NEEDS[hosts]}
 NEEDS[install]=${NEEDS[hosts]}
+NEEDS[disaster]=${NEEDS[hosts]}
 NEEDS[migrate]=${NEEDS[hosts]}
 NEEDS[cluster]=${NEEDS[faults]}
 # The Debian packages of the programs that have another name.
@@ -226,4 +227,5 @@ step_hosts() { on_hosts packaging/tests/{hosts,agents}.bats; }
 step_install() { on_hosts packaging/tests/{packages,minimal,beside}.bats; }
 step_deploy() { on_hosts packaging/tests/{ansible,image}.bats; }
 step_typed() { on_hosts packaging/tests/runbooks.bats; }
+step_disaster() { on_hosts packaging/tests/disaster.bats; }
 step_migrate() { on_hosts packaging/tests/migrate.bats; }

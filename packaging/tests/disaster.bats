@@ -1,0 +1,151 @@
+#!/usr/bin/env bats
+# The backup destination alone restores a cluster, also after all of its first servers were replaced. Hosts 1 to 3 are the servers of the
+# secured cluster fra1. On host 4, an agent, an application writes all the time. `scripts/test disaster` runs it.
+# The tests depend on each other and run in this order.
+
+load hosts
+load pages
+
+setup_file() {
+  local n
+  export HOSTS="1 2 3 4"
+  hosts_up kd
+  bucket_begin
+  age-keygen -o "$HOSTS_DIR/konsul-backup.key" 2>/dev/null
+  for n in $HOSTS; do install_on "$n"; done
+  on 1 sed --in-place '/^\[http\]/a datacenter = "fra1"' /etc/konsul/konsul.toml
+  on 1 systemctl restart konsul
+  for n in 1 2 3; do
+    configure_backups "$n"
+    on "$n" systemctl restart konsul-archive
+  done
+  form_cluster
+  on 1 konsulctl acl enable >/dev/null
+  on 1 konsulctl kv put app/secret hidden
+  on 1 konsulctl acl policy write app - <<<'key_prefix "app/" { policy = "write" }'
+  curl --silent --fail --unix-socket "/proc/$(init_of 1)/root/run/konsul/admin.sock" --request PUT http://localhost/v1/acl/policy \
+    --noproxy '*' --data '{"Name": "no-secret", "Rules": "key \"app/secret\" { policy = \"deny\" }", "Datacenters": ["fra1"]}'
+  on 1 konsulctl acl token create --policy app --policy no-secret --json | jq --raw-output .SecretID >"$HOSTS_DIR/application.token"
+  serve_web
+  on 1 konsulctl cluster generate-token --role agent | on 4 konsulctl cluster join -
+  wait_until "the service has its name" 30 has_name
+  application_begin 4
+}
+
+teardown_file() {
+  local file
+  for file in "$HOSTS_DIR"/*.pid; do kill "$(cat "$file")" || true; done
+  hosts_down
+}
+
+install_on() {
+  HOSTS=$1 hosts_user /dev/null
+  download "$1" "$PACKAGES"/konsul_*.deb konsul.deb
+  as_alice "$1" "sudo apt install ./konsul.deb" >/dev/null
+  wait_until "host $1 answers" 20 is_alive "$1"
+}
+
+configure_backups() {
+  use_bucket "$1"
+  echo "KONSUL_BACKUP_OPTIONS=--recipient $(age-keygen -y "$HOSTS_DIR/konsul-backup.key")" >>"$HOSTS_DIR/$1/root/etc/konsul/backup.conf"
+  on "$1" chmod 600 /etc/konsul/backup.conf
+}
+
+serve_web() {
+  on 4 install --mode=0644 /dev/stdin /etc/konsul/services.d/web.hcl <<<$'service {\n  name = "web"\n  port = 80\n}'
+  on 4 systemctl reload konsul
+  resolve_names 4
+}
+
+has_name() { [[ $(on 4 getent hosts web.service.fra1.consul) == "$(address 4) "* ]]; }
+
+# status_of TOKEN KEY: prints the status of a read on the agent.
+status_of() {
+  ip netns exec "$HOSTS_NAME-4" curl --silent --noproxy '*' --output /dev/null --write-out '%{http_code}' \
+    --header "X-Consul-Token: $1" "http://127.0.0.1:8500/v1/kv/$2?dc=fra1"
+}
+
+has_permissions() {
+  local token
+  token=$(<"$HOSTS_DIR/application.token")
+  [[ "$(status_of "$token" app/0) $(status_of "$token" app/secret) $(status_of "" app/0)" == "200 403 403" ]]
+}
+
+has_no_problem() { on 1 konsulctl cluster check; }
+
+# Returns whether the bucket has this key. With a node, the command would also read the log of that node.
+has_archived() { on 1 konsulctl --server unix:///absent snapshot get s3://backups/konsul "$1" --at "10s ago" --identity /root/key; }
+
+# typed_until HOST WORDS: repeats the next block until it succeeds, where the page says so.
+typed_until() { typed "$@" || wait_until "$2" 60 typed_again "$BLOCK" "$@"; }
+
+@test "each server is replaced by the runbook" {
+  local n other
+  wait_until "the application has its permissions" 30 has_permissions
+  for n in 1 2 3; do
+    other=$((n % 3 + 1))
+    page_begin replace-node console
+    typed_until $other "cluster peers"
+    typed $other transfer-leadership "s/--to n1/--to n$other/"
+    typed "$n" "systemctl stop"
+    host_stop "$n"
+    host_replace "$n"
+    install_on "$n"
+    typed "$n" "systemctl start"
+    typed $other "tar -c"
+    copy settings.tar $other "$n"
+    typed "$n" "tar -x"
+    typed $other generate-token
+    copy token.txt $other "$n"
+    typed_until "$n" "cluster join"
+    typed_until $other "of 3 voters"
+    wait_until "the cluster is healthy" 60 is_well
+    typed "$n" "snapshot backup"
+    grep 'Saved as s3://.*\.age' "$TYPED"
+    page_end
+  done
+  wait_until "the cluster has no problem" 60 has_no_problem
+}
+
+@test "after the loss of all hosts, the bucket has the writes, the permissions and the names" {
+  local deleted safe n
+  deleted=$(on 1 konsulctl acl token create --management --json | jq --raw-output .AccessorID)
+  # These writes are newer than every archive, so only the log of a new server can have them.
+  wait_until "the application writes" 30 has_recovered_after "$(last_write)"
+  safe=$(acknowledged)
+  on 1 install --mode=0600 /dev/stdin /root/key <"$HOSTS_DIR/konsul-backup.key"
+  wait_until "the bucket has these writes" 20 has_archived "${safe##*$'\n'}"
+  for n in $HOSTS; do host_stop "$n"; done
+  kill "$(<"$HOSTS_DIR/application.pid")"
+  rm "$HOSTS_DIR/application.pid"
+  for n in $HOSTS; do
+    host_replace "$n"
+    install_on "$n"
+  done
+  serve_web
+  form_cluster
+  for n in 1 2 3; do configure_backups "$n"; done
+  on 1 install --owner=alice --mode=0600 /dev/stdin /home/alice/konsul-backup.key <"$HOSTS_DIR/konsul-backup.key"
+
+  page_begin all-hosts-lost console
+  ! typed 1 --dry-run || return 1
+  grep 'http.datacenter = "fra1"' "$TYPED"
+  typed "1 2 3" fra1
+  wait_until "the cluster is healthy" 60 is_well
+  typed 1 --yes
+  grep "^Newest write: " "$TYPED"
+  typed 1 "acl token delete" "s/8d2c9f0e-.*/$deleted/"
+  typed 1 generate-token
+  copy token.txt 1 4
+  typed 4 "cluster join"
+  typed "1 2 3" "systemctl restart"
+  wait_until "the service has its name" 30 has_name
+  typed 1 "snapshot backup"
+  page_end
+
+  has_permissions
+  on 1 konsulctl kv list app/ >"$BATS_TEST_TMPDIR/keys"
+  ! grep --invert-match --line-regexp --fixed-strings --file="$BATS_TEST_TMPDIR/keys" <<<"$safe" || return 1
+  n=$(acknowledged | grep --count --invert-match --line-regexp --fixed-strings --file="$BATS_TEST_TMPDIR/keys") || true
+  echo "# lost: the last $n of $(acknowledged | wc --lines) writes, at up to five a second" >&3
+}
