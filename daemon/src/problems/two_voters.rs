@@ -71,7 +71,7 @@ async fn update(consensus: &Consensus, observed: Option<Duration>, now_ms: u64) 
 /// Returns the time to record. `observed`: how long this node has seen two voters; `None`: it sees another number.
 fn since_ms(recorded: Option<u64>, observed: Option<Duration>, now_ms: u64) -> Option<u64> {
     let observed = observed?;
-    recorded.or((observed >= GRACE_PERIOD).then(|| now_ms.saturating_sub(millis(observed))))
+    recorded.or_else(|| (observed >= GRACE_PERIOD).then(|| now_ms.saturating_sub(millis(observed))))
 }
 
 #[cfg(test)]
