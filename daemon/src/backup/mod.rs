@@ -41,5 +41,5 @@ pub use replay::{ReplayError, archive_of, find, replay};
 pub use report::{Done, ReportError, Reported, follow};
 pub use restore::{Chunker, Chunks, Gone, KeyEntry, Origin, Replaced, RestoreError, entries_of, leap, replace};
 pub use segment::{Lineage, make_segment};
-pub use servers::{cluster_destination, record_settings, with_settings};
+pub use servers::{cluster_destination, former_destination, record_settings, with_settings};
 pub use status::{record_success, status};

@@ -50,6 +50,11 @@ struct Record {
 fields!(Record { first_id_max, servers });
 
 impl Server {
+    /// Returns the destination that an operator has configured there for the cluster.
+    fn chosen(&self) -> Option<BackupDestination> {
+        self.destination.as_ref().map(StoredDestination::shown).filter(|shown| shown.is_chosen() && !self.has_own_copy)
+    }
+
     fn merge(&mut self, settings: &BackupSettings) {
         if let Some(destination) = &settings.destination {
             self.destination = Some(StoredDestination::of(destination));
@@ -86,7 +91,12 @@ pub async fn record_settings(consensus: &Consensus, settings: &BackupSettings) -
         let known = before.servers.iter().find(|server| server.node_id == node_id);
         let mut own = Server { node_id, ..known.cloned().unwrap_or_default() };
         own.merge(settings);
-        after.servers.retain(|server| server.node_id != node_id && consensus.member(server.node_id).is_some());
+        let is_member = |server: &Server| consensus.member(server.node_id).is_some();
+        // The destination of a former member is remembered until a member has one, so that its loss stays a problem.
+        let is_replaced =
+            before.servers.iter().chain([&own]).any(|server| is_member(server) && server.chosen().is_some());
+        let stays = |server: &Server| is_member(server) || (server.chosen().is_some() && !is_replaced);
+        after.servers.retain(|server| server.node_id != node_id && stays(server));
         after.servers.push(own);
         after.servers.sort_by_key(|server| server.node_id);
         Ok((after != before).then(|| encode_versioned(VERSION, &after)))
@@ -109,6 +119,13 @@ pub fn with_settings(
     let mut found: Vec<BackupServer> = members.map(completed).collect();
     found.sort_by_key(|server| server.id);
     Ok(found)
+}
+
+/// Returns the configured destination of a former member.
+pub fn former_destination(view: &View, members: &[BackupServer]) -> Result<Option<BackupDestination>, StateError> {
+    let Record { servers, .. } = read(VERSION, view.record(KEY)?.map(|(record, _)| record))?;
+    let former = servers.iter().filter(|server| members.iter().all(|member| member.id != server.node_id));
+    Ok(former.rev().find_map(Server::chosen))
 }
 
 /// Returns the backup destination of the cluster, and a voter that has it. Numbers count only among equally safe destinations: voters

@@ -1,7 +1,7 @@
 //! Backup jobs that have failed and have not succeeded since, and servers whose `backup.conf` differs from that of the others.
 
-use crate::backup::{Failure, cluster_destination, with_settings};
-use konsul_api::archive::{BackupKind, BackupServer};
+use crate::backup::{Failure, cluster_destination, former_destination, with_settings};
+use konsul_api::archive::{BackupDestination, BackupKind, BackupServer};
 use konsul_api::cluster::Member;
 use konsul_api::problems::{Explanation, Problem, Reason, Severity};
 use konsul_state::{StateError, View};
@@ -46,7 +46,20 @@ pub(super) fn settings(view: &View, members: &[Member]) -> Result<Vec<Problem>, 
         voter: member.voter,
         ..BackupServer::default()
     };
-    Ok(differences(&with_settings(view, members.iter().map(server))?))
+    let servers = with_settings(view, members.iter().map(server))?;
+    let lost = former_destination(view, &servers)?.and_then(|former| lost_destination(&former, &servers));
+    Ok(differences(&servers).into_iter().chain(lost).collect())
+}
+
+/// Returns a problem if the last voter with a configured destination was replaced by voters without one.
+fn lost_destination(former: &BackupDestination, servers: &[BackupServer]) -> Option<Problem> {
+    if cluster_destination(servers).is_some_and(|(present, _)| present.is_chosen()) {
+        return None;
+    }
+    let voter = servers.iter().find(|server| server.voter && !server.settings.own_copy)?;
+    let text = "no voter has the backup destination of the former servers".to_owned();
+    let cause = format!("they saved to {former}; set KONSUL_BACKUP_TO in /etc/konsul/backup.conf on each voter");
+    Some(of_server(voter, "backup-destination-lost", Reason::BackupSettingsWrong, text, cause))
 }
 
 fn differences(servers: &[BackupServer]) -> Vec<Problem> {
@@ -136,6 +149,19 @@ mod tests {
             let found: Vec<String> = differences(&servers).into_iter().map(|problem| problem.id).collect();
             let of_host = |host| expected.iter().map(move |subject| format!("{subject}/{host}"));
             assert_eq!(found, of_host("n1").chain(of_host("n2")).collect::<Vec<_>>(), "{change}");
+        }
+    }
+
+    #[test]
+    fn a_destination_stays_missed_after_its_last_server_was_replaced() {
+        let former = BackupDestination { location: "s3://b".to_owned(), encryption: String::new() };
+        for (location, own_copy, is_problem) in
+            [(DEFAULT_DESTINATION, false, true), (DEFAULT_DESTINATION, true, false), ("s3://other", false, false)]
+        {
+            let voter = json!({ "id": 9, "node": "n1", "voter": true, "must_report": true, "own_copy": own_copy,
+                                "destination": { "location": location, "encryption": "" } });
+            let found = lost_destination(&former, &[serde_json::from_value(voter).unwrap()]);
+            assert_eq!(found.is_some(), is_problem, "{location} {own_copy}");
         }
     }
 
