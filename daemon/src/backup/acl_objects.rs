@@ -23,6 +23,8 @@ pub enum SelectError {
     Unknown { object: String },
     #[error("the cluster has another {object}, which was created later; rename or delete that one first")]
     NameInUse { object: String },
+    #[error("{object} was linked to the deleted {linked}, which may restrict it; add `--only {linked}`")]
+    LinkMissing { object: String, linked: String },
 }
 
 /// An object of the archive, compared with the cluster.
@@ -73,6 +75,29 @@ fn compare<'a>(archive: &'a View, here: &View, now_ms: u64) -> Result<Vec<Compar
     Ok(all)
 }
 
+/// Returns the policies and roles of a token or role that exist only in the archive.
+fn missing_links(write: &AclWrite<'_>, archive: &View, here: &View) -> Result<Vec<String>, StateError> {
+    let mut policies = Vec::new();
+    let mut missing = Vec::new();
+    if let AclWrite::Role(role) = write {
+        policies.clone_from(&role.policies);
+    }
+    if let AclWrite::Token(token) = write {
+        policies.clone_from(&token.policies);
+        for id in &token.roles {
+            if here.acl_role(id)?.is_none() {
+                missing.extend(archive.acl_role(id)?.map(|role| format!("role:{}", role.value.name)));
+            }
+        }
+    }
+    for id in &policies {
+        if here.acl_policy(id)?.is_none() {
+            missing.extend(archive.acl_policy(id)?.map(|policy| format!("policy:{}", policy.value.name)));
+        }
+    }
+    Ok(missing)
+}
+
 /// Returns the objects of the archive that are missing or different here.
 pub fn acl_differences(archive: &View, here: &View, now_ms: u64) -> Result<Vec<AclDifference>, StateError> {
     Ok(compare(archive, here, now_ms)?.into_iter().filter(|it| !it.is_same).map(|it| it.difference).collect())
@@ -100,6 +125,11 @@ impl AclSelection {
         for compared in named.into_iter().filter(|it| !it.is_same) {
             if compared.is_name_in_use {
                 return Err(SelectError::NameInUse { object: compared.difference.object });
+            }
+            if let Some(linked) =
+                missing_links(&compared.write, archive, here)?.into_iter().find(|it| !names.contains(it))
+            {
+                return Err(SelectError::LinkMissing { object: compared.difference.object, linked });
             }
             selection.changes.push(Change::of(&compared.write));
             selection.differences.push(compared.difference);

@@ -21,6 +21,16 @@ pub struct Failure {
 
 fields!(Failure { node_id, since_ms, cause, is_of_cluster });
 
+/// Stands for the name of a server that has left the cluster.
+pub const FORMER_SERVER: &str = "a former server";
+
+impl Failure {
+    /// Whether the failure stays when its server is removed. A failed test concerns the destination, so only a test can end it.
+    pub fn outlasts_its_server(&self, kind: BackupKind) -> bool {
+        self.is_of_cluster && kind == BackupKind::Verified
+    }
+}
+
 /// A change of the failures of one kind of job.
 #[derive(Debug, Clone)]
 pub enum JobResult {
@@ -60,7 +70,7 @@ pub async fn record_result(consensus: &Consensus, kind: BackupKind, result: &Job
     let change = |record: Option<&[u8]>| {
         let before = decoded(record)?;
         let mut after = result.applied_to(before.clone());
-        after.retain(|failure| consensus.member(failure.node_id).is_some());
+        after.retain(|failure| failure.outlasts_its_server(kind) || consensus.member(failure.node_id).is_some());
         Ok((after != before).then(|| encode_versioned(VERSION, &after)))
     };
     update(consensus, &key(kind), change).await

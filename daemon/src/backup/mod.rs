@@ -32,7 +32,7 @@ pub use acl_objects::{AclSelection, SelectError, acl_differences};
 pub use archive::{Archive, ArchiveError, ArchiveFault, FORMAT, Made, MakeError, Maker, Restored, make};
 pub use carry_forward::{ForwardError, Forwarded, carry_forward};
 pub use chain::{Break, Chain, ChainError};
-pub use failures::{Failure, JobResult, failures, record_result};
+pub use failures::{FORMER_SERVER, Failure, JobResult, failures, record_result};
 pub use header::{Header, members};
 pub use held_keys::EphemeralKeys;
 pub use moment::{Reached, Unknown, Until};

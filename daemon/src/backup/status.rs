@@ -1,6 +1,6 @@
 //! Decides whether a report concerns the backup of the cluster or an extra copy, and describes all reports.
 
-use super::failures::{Failure, JobResult, failures};
+use super::failures::{FORMER_SERVER, Failure, JobResult, failures};
 use super::report::{Done, ReportError, Reported, read, report, update};
 use super::servers::{StoredDestination, cluster_destination, with_settings};
 use crate::metrics;
@@ -144,7 +144,8 @@ fn shown(done: Done, source: Option<Source>) -> BackupDone {
 /// Returns everything that the replicated state has about backups.
 pub fn status(view: &View, consensus: &Consensus) -> Result<BackupStatus, StateError> {
     let of_member = |(kind, failure): (BackupKind, Failure)| {
-        let node = consensus.member(failure.node_id)?.info.name;
+        let former = || failure.outlasts_its_server(kind).then(|| FORMER_SERVER.to_owned());
+        let node = consensus.member(failure.node_id).map(|peer| peer.info.name).or_else(former)?;
         Some(BackupFailure { kind, node, since: rfc3339(failure.since_ms), cause: failure.cause })
     };
     let server = |MemberStatus { peer, voter, .. }| BackupServer {

@@ -1,6 +1,6 @@
 //! Backup jobs that have failed and have not succeeded since, and servers whose `backup.conf` differs from that of the others.
 
-use crate::backup::{Failure, cluster_destination, former_destination, with_settings};
+use crate::backup::{FORMER_SERVER, Failure, cluster_destination, former_destination, with_settings};
 use konsul_api::archive::{BackupDestination, BackupKind, BackupServer};
 use konsul_api::cluster::Member;
 use konsul_api::problems::{Explanation, Problem, Reason, Severity};
@@ -9,8 +9,11 @@ use konsul_state::{StateError, View};
 /// Returns one problem for each failure of a member.
 pub(super) fn failed_jobs(failures: Vec<(BackupKind, Failure)>, members: &[Member]) -> Vec<Problem> {
     let of_member = |(kind, failure): (BackupKind, Failure)| {
-        let member = members.iter().find(|member| member.id == failure.node_id)?;
-        Some(problem(kind, failure, &member.name))
+        if let Some(member) = members.iter().find(|member| member.id == failure.node_id) {
+            return Some(problem(kind, failure, &member.name));
+        }
+        let of_former = failure.outlasts_its_server(kind).then(|| problem(kind, failure, FORMER_SERVER))?;
+        Some(Problem { name: String::new(), hosts: Vec::new(), ..of_former })
     };
     failures.into_iter().filter_map(of_member).collect()
 }
@@ -163,6 +166,15 @@ mod tests {
             let found = lost_destination(&former, &[serde_json::from_value(voter).unwrap()]);
             assert_eq!(found.is_some(), is_problem, "{location} {own_copy}");
         }
+    }
+
+    #[test]
+    fn a_failed_test_of_the_destination_outlasts_the_server_that_ran_it() {
+        let failure = |is_of_cluster| Failure { node_id: 9, since_ms: 7, cause: "damaged".to_owned(), is_of_cluster };
+        let failures = vec![(BackupKind::Verified, failure(true)), (BackupKind::Verified, failure(false))];
+        let found = failed_jobs(failures, &status(&["alive"], 0, true).members);
+        let [one] = found.as_slice() else { panic!("{found:?}") };
+        assert_eq!(one.text, "the test restore of a backup on a former server has failed");
     }
 
     #[test]

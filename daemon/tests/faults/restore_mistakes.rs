@@ -153,6 +153,7 @@ fn a_restore_names_deleted_policies_and_tokens_and_brings_back_only_the_chosen_o
     }
     let only = format!("snapshot restore {file} --only token:{accessor} --only policy:app --only role:team");
     ends(node, &only, 2, "use --yes");
+    ends(node, &format!("snapshot restore {file} --only token:{accessor} --yes"), REFUSED, "add `--only policy:app`");
     ends(node, &format!("{only} --dry-run"), 0, "Would restore these");
     ends(node, &format!("{only} --only app --yes"), REFUSED, "the archive has no app");
     ends(node, &format!("{only} --only policy:old --yes"), REFUSED, "rename or delete that one");

@@ -173,13 +173,25 @@ impl Inventory {
                 .output
                 .note(&format!("Note: archives of an earlier version, without a checksum in their names: {unstamped}"));
         }
-        let span = self.span();
-        let until_ms = span.map_or(newest_ms, |span| span.until_ms.max(newest_ms));
-        Ok(RestorablePeriod {
-            from: rfc3339(span.map_or(newest_ms, |span| span.from_ms.min(until_ms))),
-            from_index: span.map_or(self.newest.index, |span| span.first),
-            until: rfc3339(until_ms),
-        })
+        Ok(self.period(expected))
+    }
+
+    /// Returns the period that the files can restore.
+    fn period(mut self, expected: ExpectedLog) -> RestorablePeriod {
+        let log_end = self.segments.iter().map(|segment| segment.last).max().unwrap_or(0);
+        let mut until_ms_min = self.newest.created_ms();
+        if log_end < self.newest.index {
+            // The log is archived some seconds later. The period keeps its beginning meanwhile, because the next test checks it from there.
+            self.archives.retain(|archive| (expected.after..=log_end).contains(&archive.index));
+            until_ms_min = 0;
+        }
+        let Some(span) = self.span() else {
+            // The name of the archive contains only whole seconds.
+            let time = rfc3339(self.newest.created_ms() + 1000);
+            return RestorablePeriod { from: time.clone(), from_index: self.newest.index, until: time };
+        };
+        let until_ms = span.until_ms.max(until_ms_min);
+        RestorablePeriod { from: rfc3339(span.from_ms.min(until_ms)), from_index: span.first, until: rfc3339(until_ms) }
     }
 }
 
@@ -216,6 +228,19 @@ mod tests {
                 "{log}"
             );
         }
+    }
+
+    #[test]
+    fn the_period_keeps_its_beginning_while_the_log_is_behind_the_newest_archive() {
+        let place = Location::Path("b".into());
+        let names =
+            ["base/10-20261220T140000Z-1b.kbs", "log/11-28-20261220T150000Z-1b.kls", "base/30-20261220T150005Z-1b.kbs"];
+        let files = names.map(|name| (format!("c/e0/{name}"), 1)).into();
+        let inventory = Inventory::of(&place, backup_location::sorted(&place, files), "c").expect("archives");
+        let [kept, renewed] = [10, 30].map(|after| inventory.clone().period(ExpectedLog { after, last: 0 }));
+        assert_eq!(kept.from_index, 10);
+        assert!(kept.until.as_str() < "2026-12-20T15:00:05", "{kept:?}");
+        assert_eq!((renewed.from_index, renewed.from.as_str()), (30, "2026-12-20T15:00:06.000Z"));
     }
 
     #[test]

@@ -235,9 +235,10 @@ impl From<SelectError> for ApiError {
     fn from(error: SelectError) -> ApiError {
         match error {
             SelectError::State(source) => source.into(),
-            SelectError::Off | SelectError::Unknown { .. } | SelectError::NameInUse { .. } => {
-                ApiError::conflict(format!("{error}; nothing was changed"))
-            }
+            SelectError::Off
+            | SelectError::Unknown { .. }
+            | SelectError::NameInUse { .. }
+            | SelectError::LinkMissing { .. } => ApiError::conflict(format!("{error}; nothing was changed")),
         }
     }
 }
