@@ -202,7 +202,10 @@ cat >"$STATE_DIRECTORY/mail"'
   [[ ${#commands[@]} -ge 5 ]]
   # The restarts of earlier tests count for the limit of systemd.
   on "$leader" systemctl reset-failed konsul-archive.service
+  on "$leader" cp --archive /etc/konsul/konsul.toml /root/konsul.toml
   for command in "${commands[@]}"; do as_alice "$leader" "set -eu; $command"; done
+  # The test of the upgrade needs a configuration that nobody has edited.
+  on "$leader" mv /root/konsul.toml /etc/konsul/konsul.toml
 }
 
 @test "backups into a bucket, encrypted: the leader saves them, and tests the newest one" {
