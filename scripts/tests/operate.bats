@@ -106,7 +106,7 @@ as_nobody() { # script, options
   says 3 "64 are needed; free some space, or use another directory with --from"
   [ "$status_room" -eq 3 ]
   [[ $told == *"64 are needed; free some space, or use another directory with --to"* ]]
-  [ "$status_full" -eq 1 ]
+  [ "$status_full" -eq 3 ]
   [[ $full == *"No space left on device"* ]]
   [ -z "$left" ]
 }
@@ -228,7 +228,7 @@ upgrade() { script rolling-upgrade --backup-age 0 --soak 2 --gate 20 "$@"; }
     script recovery --config "$BATS_TEST_TMPDIR/copy.toml" --yes-i-am "$id" --dead n2 --dead n3
     full=$output status_full=$status left=$(ls "$copy/data")
     umount "$copy"
-    [ "$status_full" -eq 1 ]
+    [ "$status_full" -eq 3 ]
     [[ $full == *"No space left on device"*"nothing was changed"* && $left != *before-recovery* ]]
     sed "s:$STAGING_DIR/n1/data:$BATS_TEST_TMPDIR/data:" "$STAGING_DIR/n1.toml" >"$BATS_TEST_TMPDIR/copy.toml"
     script recovery --config "$BATS_TEST_TMPDIR/copy.toml" --yes-i-am "$id" --dead n2 --dead n3 --start false
