@@ -51,7 +51,7 @@ enum Judgement {
     Unheard(Verdict),
 }
 
-/// What another voter must have shown since the check began.
+/// The progress that another voter must have shown since the check began.
 #[derive(Debug, Clone, Copy)]
 struct Evidence {
     /// It has answered the leader within this time.

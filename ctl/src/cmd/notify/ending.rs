@@ -14,7 +14,7 @@ const CRITICAL: &str = "critical";
 const HOST_MAINTENANCE: &str = "_node_maintenance";
 const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
 
-/// What exists in the cluster now.
+/// The current objects of the cluster.
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
     checks: Vec<Check>,

@@ -94,7 +94,7 @@ pub(super) struct Item {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Ending {
-    /// What has failed works again.
+    /// The failed part works again.
     Recovered,
     /// The service or host no longer exists.
     Removed,

@@ -33,7 +33,7 @@ pub(crate) struct Inventory {
     segments: Vec<Segment>,
 }
 
-/// What the cluster knows about the log in the destination.
+/// The cluster's record of the log in the destination.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ExpectedLog {
     /// Gaps up to this entry were reported before.
