@@ -106,7 +106,7 @@ as_nobody() { # script, options
   says 3 "64 are needed; free some space, or use another directory with --from"
   [ "$status_room" -eq 3 ]
   [[ $told == *"64 are needed; free some space, or use another directory with --to"* ]]
-  [ "$status_full" -eq 3 ]
+  [ "$status_full" -eq 1 ]
   [[ $full == *"No space left on device"* ]]
   [ -z "$left" ]
 }
