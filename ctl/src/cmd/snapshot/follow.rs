@@ -6,6 +6,7 @@ use super::{
     bucket::KeysRefused,
     draft::Draft,
     log::{Next, Position},
+    log_end,
     log_health::{self, LogHealth},
     log_retention::{self, Bounds},
     report, save, scheduled_node,
@@ -347,6 +348,13 @@ impl Follower<'_> {
             encrypting.write(&bytes)?;
             encrypting.finish()?;
         }
-        draft.stamped()?.finish().await.map(drop)
+        draft.stamped()?.finish().await?;
+        // An error would store the segment a second time.
+        if self.args.scheduled
+            && let Err(error) = Box::pin(log_end::write(&self.args.to, &waiting.facts, self.context.output)).await
+        {
+            self.context.output.warn(&format!("the end of the log was not recorded for the weekly test: {error:#}"));
+        }
+        Ok(())
     }
 }

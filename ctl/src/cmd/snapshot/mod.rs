@@ -16,6 +16,7 @@ mod format;
 mod history;
 mod location;
 mod log;
+mod log_end;
 mod log_health;
 mod log_retention;
 mod moment;

@@ -3,6 +3,7 @@
 use super::{
     Recipients,
     location::Location,
+    log_end,
     read_back::{ExpectedLog, Inventory},
     report,
 };
@@ -54,7 +55,7 @@ pub(super) async fn announce(job: BackupKind, place: &Location, recipients: &Rec
     if !Location::of_services(&conf).is_some_and(|configured| place.is_same(&configured)) {
         return true;
     }
-    // The log may have further recipients, which is no difference between the services.
+    // Further recipients of the log are not reported, because the settings of the two services would seem to differ.
     let configured = Recipients::configured(&conf);
     let destination = Some(place.reported(if configured.is_nobody() { recipients } else { &configured }));
     let log = destination.clone().filter(|_| job == BackupKind::Log);
@@ -140,6 +141,15 @@ pub(super) struct Rehearsal {
     pub(super) expected: ExpectedLog,
 }
 
+impl Rehearsal {
+    /// Also expects the log that any server has archived in this directory. That may be newer than the inventory, which is listed again
+    /// before the test fails.
+    fn with_log_end(mut self, place: &Location) -> anyhow::Result<Self> {
+        self.expected.last = self.expected.last.max(log_end::read(place, &self.inventory.newest)?);
+        Ok(self)
+    }
+}
+
 /// Returns what this host has to test. A directory may exist on each host, so the host that has saved the newest backup answers for it.
 pub(super) async fn rehearsal(
     place: &Location,
@@ -155,12 +165,13 @@ pub(super) async fn rehearsal(
         Stopped::because(Exit::Damaged, format!("{place} {what}; save one with `sudo konsulctl snapshot backup`"))
     };
     let empty = || lost("has no backup of this cluster");
-    let of_newest = |inventory: Inventory| {
-        Outcome::Done(Rehearsal { expected: ExpectedLog { after: inventory.newest.index, last: 0 }, inventory })
+    let of_newest = |inventory: Inventory| Rehearsal {
+        expected: ExpectedLog { after: inventory.newest.index, last: 0 },
+        inventory,
     };
     let list = async || Inventory::list(place, &status.cluster_id, context).await;
     if BackupConf::read().has_own_copy() {
-        return list().await?.map(of_newest).ok_or_else(empty);
+        return list().await?.map(of_newest).ok_or_else(empty)?.with_log_end(place).map(Outcome::Done);
     }
     let other = other_host(BackupKind::Verified, place, context).await?;
     if let Some(why) = other.clone().filter(|_| place.is_shared()) {
@@ -175,7 +186,7 @@ pub(super) async fn rehearsal(
     let Some(saved) = saved.filter(|_| !place.is_extra()) else {
         let is_of_cluster = told.destination.as_ref().is_some_and(|at| at.location == location);
         return match list().await? {
-            Some(inventory) => Ok(of_newest(inventory)),
+            Some(inventory) => Ok(Outcome::Done(of_newest(inventory))),
             None if is_only_one || (is_of_cluster && other.is_none()) => Err(empty()),
             None => Ok(Outcome::Skipped(format!("no backup in {place} was reported"))),
         };
@@ -193,7 +204,9 @@ pub(super) async fn rehearsal(
     }
     match list().await? {
         Some(inventory) if inventory.newest.index >= saved.index => {
-            Ok(Outcome::Done(Rehearsal { inventory, expected: expected_log(&told, name, &location) }))
+            Rehearsal { inventory, expected: expected_log(&told, name, &location) }
+                .with_log_end(place)
+                .map(Outcome::Done)
         }
         Some(_) if is_responsible => Err(lost(&format!("lacks the newest backup, of {}", saved.time))),
         None if is_responsible => Err(empty()),

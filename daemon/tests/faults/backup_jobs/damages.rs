@@ -24,7 +24,7 @@ enum Damage {
 }
 
 struct Scene<'c> {
-    /// The leader is the first one.
+    /// The first one runs the weekly test. At the start, it is the leader.
     hosts: Vec<Host<'c>>,
     /// Without a bucket, all hosts use the directory of the leader.
     bucket: Option<Moto<Value>>,
@@ -59,7 +59,7 @@ impl<'c> Scene<'c> {
         job.replace("TO", &self.to)
     }
 
-    fn on_leader(&self, job: &str) -> String {
+    fn on_first(&self, job: &str) -> String {
         self.hosts[0].done(&self.line(job))
     }
 
@@ -69,7 +69,7 @@ impl<'c> Scene<'c> {
             Some(bucket) => {
                 serde_json::from_str::<BTreeMap<String, u64>>(&bucket.say("list")).unwrap().into_keys().collect()
             }
-            None => self.hosts[0].files(),
+            None => self.hosts.iter().flat_map(Host::files).collect::<Vec<_>>(),
         };
         files.retain(|file| file.contains(part));
         files.sort();
@@ -96,15 +96,15 @@ impl<'c> Scene<'c> {
     /// Starts again with a backup that passes the test, and three segments after it.
     fn renew(&mut self) {
         self.empty();
-        self.on_leader(SAVE);
-        self.on_leader(VERIFY);
+        self.on_first(SAVE);
+        self.on_first(VERIFY);
         wait_problems(self.hosts[0].node, &[]);
         for value in ["1", "2", "3"] {
             put(self.hosts[0].node, "count", value);
-            self.on_leader(ARCHIVE_LOG);
+            self.on_first(ARCHIVE_LOG);
         }
         // The node learns with the next request what was stored.
-        self.on_leader(ARCHIVE_LOG);
+        self.on_first(ARCHIVE_LOG);
     }
 
     fn damage(&mut self, damage: Damage) {
@@ -132,20 +132,20 @@ impl<'c> Scene<'c> {
         assert!(outputs[1..].iter().all(|output| output.stdout.starts_with(b"Nothing to do")), "{case}: {outputs:?}");
         let leader = self.hosts[0].node;
         assert_ne!(wait_problems(leader, &[&format!("backup-verified/{}", leader.name)]).headline, "Everything works");
-        assert!(self.on_leader("snapshot status").contains("unknown, because the weekly test has failed"), "{case}");
+        assert!(self.on_first("snapshot status").contains("unknown, because the weekly test has failed"), "{case}");
     }
 
     /// A later backup does not hide a lost segment. One after the failed test ends the failure, and the period begins after the gap.
     fn lose_older_segment(&mut self) {
         self.renew();
-        self.on_leader(VERIFY);
+        self.on_first(VERIFY);
         let from_index = |scene: &Self| scene.hosts[0].status()["restorable"]["from_index"].as_u64().unwrap();
         let before = from_index(self);
         self.damage(Damage::SegmentMissing);
-        self.on_leader(SAVE);
+        self.on_first(SAVE);
         self.assert_test_fails("a gap before the newest archive");
         for job in [SAVE, VERIFY, VERIFY] {
-            self.on_leader(job);
+            self.on_first(job);
         }
         assert!(from_index(self) > before);
     }
@@ -227,4 +227,49 @@ fn no_damage_of_a_bucket_passes_the_weekly_test() {
 #[test]
 fn no_damage_of_an_encrypted_bucket_passes_the_weekly_test() {
     no_damage_passes(true, true);
+}
+
+/// A follower becomes the first host: it saves the newest backup, and so runs the weekly test. The leader archives the log after it.
+fn archive_on_another_host(scene: &mut Scene<'_>) {
+    scene.on_first(SAVE);
+    scene.hosts.swap(0, 1);
+    let archiver = &scene.hosts[1];
+    scene.on_first("snapshot backup");
+    for value in ["1", "2"] {
+        put(archiver.node, "count", value);
+        archiver.done(&scene.line(ARCHIVE_LOG));
+    }
+    assert!(scene.on_first(VERIFY).contains("Read back"));
+}
+
+#[test]
+fn a_server_that_does_not_archive_notices_the_lost_last_segment_of_a_shared_directory() {
+    let cluster = Cluster::start(3);
+    let mut scene = Scene::new(&cluster, false, false);
+    archive_on_another_host(&mut scene);
+    let last = scene.files(".kls").pop().unwrap();
+    scene.change("delete", &last);
+    scene.assert_test_fails("the last segment is lost");
+    assert!(scene.on_first("snapshot status").contains("are missing in"));
+    scene.on_first("snapshot backup");
+    scene.on_first(VERIFY);
+    wait_problems(scene.hosts[0].node, &[]);
+
+    let log_end = scene.files("log-end").pop().unwrap();
+    fs::write(&log_end, "").unwrap();
+    scene.assert_test_fails("the record of the end is damaged");
+    scene.change("delete", &log_end);
+    scene.on_first(VERIFY);
+}
+
+#[test]
+fn the_log_in_a_local_directory_of_another_server_is_not_missed() {
+    let cluster = Cluster::start(3);
+    // Each host has its own working directory.
+    let mut scene = Scene { to: "/proc/self/cwd/backups".to_owned(), ..Scene::new(&cluster, false, false) };
+    scene.hosts.iter().for_each(|host| host.write_settings(&format!("KONSUL_BACKUP_TO={}\n", scene.to)));
+    archive_on_another_host(&mut scene);
+    assert!(scene.hosts[1].files().iter().any(|file| file.ends_with("log-end")));
+    scene.hosts.iter().for_each(|host| drop(host.done(&scene.line(VERIFY))));
+    wait_problems(scene.hosts[0].node, &[]);
 }

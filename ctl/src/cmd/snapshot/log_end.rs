@@ -1,0 +1,39 @@
+//! The file `<cluster>/e<epoch>/log-end` in a backup directory: the index of the last entry that was archived there.
+//!
+//! A lost last segment leaves no gap, and only the archiving server knows that index. A record in the cluster could not replace the file,
+//! because the same path may be one shared directory or a local one on each host. A bucket needs none: its archiving server tests it.
+
+use super::{Location, backup_location::Shelved, draft::Draft};
+use crate::{
+    exit::{Exit, Stopped},
+    output::Output,
+};
+use anyhow::Context as _;
+use konsul_api::archive::SegmentFacts;
+use std::{fs, io};
+
+fn name(cluster_id: &str, epoch: u32) -> String {
+    format!("{cluster_id}/e{epoch}/log-end")
+}
+
+/// Records a segment after it was stored, so the file is never ahead of the log.
+pub(super) async fn write(place: &Location, segment: &SegmentFacts, output: Output) -> anyhow::Result<()> {
+    if place.path().is_none() {
+        return Ok(());
+    }
+    let mut draft = Draft::of_shelf(place, name(&segment.cluster_id, segment.epoch), output).await?;
+    draft.write(format!("{}\n", segment.last).as_bytes())?;
+    draft.finish().await.map(drop)
+}
+
+/// Returns the index for the epoch of this archive, or 0 if none was recorded.
+pub(super) fn read(place: &Location, archive: &Shelved) -> anyhow::Result<u64> {
+    let Some(dir) = place.path() else { return Ok(0) };
+    let file = dir.join(name(&archive.cluster_id, archive.epoch));
+    let bytes = match fs::read(&file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
+        read => read.with_context(|| format!("read {}", file.display()))?,
+    };
+    let damaged = || Stopped::because(Exit::Damaged, format!("{} is damaged; remove it", file.display()));
+    String::from_utf8_lossy(&bytes).trim_end().parse().ok().ok_or_else(damaged)
+}
