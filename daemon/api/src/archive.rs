@@ -292,7 +292,7 @@ pub struct BackupStatus {
     /// The period that the last successful test has read back from the destination. `failures` may have a later test.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restorable: Option<RestorablePeriod>,
-    /// The last extra copy that was verified. It is no backup of the cluster.
+    /// The last extra copy that was verified. It does not count as a backup of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verified_copy: Option<BackupDone>,
     /// The last log entry that the answering node's host has archived since the node has started.

@@ -183,7 +183,7 @@ impl Reason {
             }
             Self::BackupFailed => on_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-backup")
                 .advice("correct the cause; then there and on the leader"),
-            Self::BackupTestFailed => on_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-verify")
+            Self::BackupTestFailed => anywhere(Backup, "backup-restore.md", "sudo systemctl restart konsul-verify")
                 .advice("correct the cause; then on each server"),
             Self::LogNotArchived => on_host(Backup, "deleted-by-mistake.md", "sudo journalctl --unit konsul-archive"),
             Self::BackupSettingsWrong => {

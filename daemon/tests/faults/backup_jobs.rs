@@ -245,7 +245,8 @@ fn a_failed_job_and_an_ignored_line_are_problems_until_they_are_corrected() {
     host.done("snapshot report verified --service-result success");
     wait_problems(node, &[]);
     host.done("snapshot report verified --service-result timeout");
-    wait_problems(node, &[&verified]);
+    let step = wait_problems(node, &[&verified]).problems.remove(0).explanation.step;
+    assert!(step.host.is_empty() && step.advice.ends_with("on each server"), "{step:?}");
     host.done(VERIFY);
     wait_problems(node, &[]);
     host.done("snapshot report log --service-result exit-code");
