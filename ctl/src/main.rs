@@ -27,6 +27,7 @@ mod output;
 mod path;
 mod prompt;
 mod server;
+mod shell;
 mod tls;
 mod waiting;
 

@@ -185,6 +185,7 @@ fn a_new_cluster_gets_neither_its_own_empty_backup_nor_another_datacenter_silent
     konsulctl::done(new, &format!("snapshot save --to {place}"));
     ends(new, &format!("snapshot restore {place} --yes"), REFUSED, "--allow-cluster-change");
     ends(new, &format!("snapshot rollback --from {place} --dry-run"), REFUSED, "--allow-cluster-change");
+    ends(new, &format!("snapshot restore {place} --dry-run"), REFUSED, " --dry-run`");
     ends(new, &format!("snapshot restore {without_acl} --allow-cluster-change --yes"), 0, "was fra1, and is dc1");
     let restore = format!("snapshot restore {place} --allow-cluster-change --yes");
     ends(new, &restore, REFUSED, NAME.trim_end());
@@ -218,13 +219,21 @@ fn after_a_damaged_newest_archive_the_named_command_restores_the_newest_state() 
     paint(node, "last");
     archive_log();
     fs::write(newest, "").unwrap();
+    for options in ["--dry-run", "--only policy:app", "--empty-host --config absent.toml"] {
+        ends(node, &format!("snapshot restore {place} {options}"), 4, &format!(" {options}`"));
+    }
     for line in [format!("snapshot restore {place} --yes"), format!("snapshot rollback --from {place} --dry-run")] {
         paint(node, "now");
         let output = konsulctl::run(node, &line);
         let why = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(4), "{why}");
         let (_, named) = why.split_once("run `konsulctl ").expect(&why);
-        konsulctl::done(node, &format!("{} --yes", named.split('`').next().unwrap()));
+        let named = format!("{} --yes", named.split('`').next().unwrap());
+        if line.ends_with("--dry-run") {
+            konsulctl::done(node, &named);
+            assert_eq!(color(node), "now");
+        }
+        konsulctl::done(node, &named.replace(" --dry-run", ""));
         assert_eq!(color(node), "last");
     }
 }

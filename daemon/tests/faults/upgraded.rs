@@ -149,3 +149,27 @@ fn an_upgrade_goes_forward_and_back_and_forward_under_load_and_nothing_is_lost()
         too_old_to_join(&cluster, &cluster.nodes[cluster.followers()[0]], &before);
     }
 }
+
+#[test]
+#[ignore = "needs PREVIOUS_KONSULD, the konsuld of the version before; scripts/test upgrade builds it"]
+fn a_restore_into_the_previous_version_warns_of_another_datacenter() {
+    let before = PathBuf::from(std::env::var_os("PREVIOUS_KONSULD").expect("PREVIOUS_KONSULD names a binary"));
+    let source = Cluster::with(Options { nodes: 1, http: "datacenter = \"fra1\"\n", ..Options::default() });
+    let archive = source.dir.join("fra1.kbs").display().to_string();
+    konsulctl::done(&source.nodes[0], &format!("snapshot save {archive}"));
+    let target = Cluster::prepare(Options { nodes: 1, ..Options::default() });
+    let node = &target.nodes[0];
+    node.install(&before);
+    node.start();
+    target.wait_healthy();
+    let restore = format!("snapshot restore {archive} --allow-cluster-change");
+    for option in ["--dry-run", "--yes"] {
+        let printed = konsulctl::done(node, &format!("{restore} {option}"));
+        assert!(printed.contains("was fra1, and is dc1"), "{printed}");
+    }
+    let output = konsulctl::run(node, &format!("{restore} --yes --konsuld {archive}.absent"));
+    assert!(
+        output.status.success() && String::from_utf8_lossy(&output.stderr).contains("unknown whether"),
+        "{output:?}"
+    );
+}

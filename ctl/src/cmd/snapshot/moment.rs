@@ -16,6 +16,7 @@ use crate::{
     duration::now_ms,
     exit::{Exit, Stopped, unmet},
     file::Scratch,
+    shell,
 };
 use anyhow::Context as _;
 use konsul_api::{
@@ -53,12 +54,14 @@ pub(super) struct Source<'s> {
     pub(super) has_node: bool,
     /// Whether the state is for another cluster than the one that it is from. That cluster may have its own archives in the place already.
     pub(super) is_moved: bool,
+    /// The user's options that a suggested command repeats, each after a space.
+    pub(super) options: &'s str,
 }
 
 impl<'s> Source<'s> {
     /// Returns the source for states of the answering node's cluster.
     pub(super) fn of(place: &'s Location, identity: &'s Identity, konsuld: &'s Konsuld) -> Self {
-        Self { place, identity, konsuld, has_node: true, is_moved: false }
+        Self { place, identity, konsuld, has_node: true, is_moved: false, options: "" }
     }
 }
 
@@ -241,8 +244,9 @@ pub(super) async fn with_older_state(
         let identity = if source.identity.is_given() { ", with your --identity" } else { "" };
         let text = format!(
             "{error:#}. An older archive and the log have the state of {time}{loss}: run `konsulctl snapshot restore {} \
-             --to-index {index}{epoch}{moved}`{identity}",
-            source.place
+             --to-index {index}{epoch}{moved}{}`{identity}",
+            shell::quoted(&source.place.to_string()),
+            source.options
         );
         return Stopped::because(Exit::Damaged, text);
     }

@@ -1,7 +1,7 @@
 //! Notices a restore that has chosen the backup of a new cluster, although the destination also has the lost cluster that it replaces.
 
 use super::{Konsuld, Location, age::Readable, backup_index, backup_location::Shelved, daemon};
-use crate::{context::Context, exit::unmet};
+use crate::{context::Context, exit::unmet, shell};
 use konsul_api::kv::NOTIFICATIONS;
 use serde_json::Value;
 
@@ -25,12 +25,19 @@ impl Predecessor {
         Some(Self { cluster_id: id.to_owned(), place: place.clone() })
     }
 
-    /// Refuses the chosen archive if it has no key of a user. Otherwise only names the predecessor.
-    pub(super) fn check(&self, chosen: &Readable, konsuld: &Konsuld, context: &Context) -> anyhow::Result<()> {
+    /// Refuses the chosen archive if it has no key of a user. Otherwise only names the predecessor, in a command with these `options`.
+    pub(super) fn check(
+        &self,
+        chosen: &Readable,
+        options: &str,
+        konsuld: &Konsuld,
+        context: &Context,
+    ) -> anyhow::Result<()> {
         let Self { cluster_id, place } = self;
         let advice = format!(
-            "For the earlier cluster there, use `konsulctl snapshot restore {place} --allow-cluster-change --of-cluster \
-             {cluster_id}`"
+            "For the earlier cluster there, use `konsulctl snapshot restore {} --allow-cluster-change --of-cluster \
+             {cluster_id}{options}`",
+            shell::quoted(&place.to_string())
         );
         let facts = konsuld.inspect(chosen)?;
         if facts.keys <= 1 {

@@ -11,7 +11,7 @@ use crate::{
     client::{Answer, ApiRequest, ClientError},
     context::Context,
     exit::{Exit, Stopped, unmet, usage},
-    path, prompt,
+    path, prompt, shell,
 };
 use anyhow::Context as _;
 use konsul_api::archive::{AclRestoreAnswer, OfflineRestoreAnswer, RestoreAnswer};
@@ -62,7 +62,25 @@ pub(crate) struct How {
     pub(super) allow_datacenter_change: bool,
 }
 
+impl How {
+    /// Returns the options that a suggested command repeats, each after a space. Another state needs a new confirmation.
+    pub(super) fn repeated_options(self) -> String {
+        let flags = [(self.allow_datacenter_change, " --allow-datacenter-change"), (self.dry_run, " --dry-run")];
+        flags.into_iter().filter_map(|(is_given, flag)| is_given.then_some(flag)).collect()
+    }
+}
+
 impl Restore {
+    /// Returns the options without which a suggested command would change more than this one, or something else.
+    fn repeated_options(&self) -> String {
+        let option = |name: &str, value: &str| format!(" --{name} {}", shell::quoted(value));
+        let mut options: String = self.only.iter().map(|object| option("only", object)).collect();
+        options.extend(self.moment.of_cluster.as_ref().map(|id| option("of-cluster", id)));
+        options.extend(self.empty_host.then_some(" --empty-host"));
+        options.extend(self.config.as_ref().map(|file| option("config", &file.to_string_lossy())));
+        options + &self.how.repeated_options()
+    }
+
     /// Returns the options of `konsulctl cluster snapshot restore`.
     pub(crate) fn of_file(file: PathBuf, how: How) -> Self {
         Self {
@@ -79,6 +97,7 @@ impl Restore {
 }
 
 pub(crate) async fn run(restore: Restore, context: &Context) -> anyhow::Result<Exit> {
+    let options = &restore.repeated_options();
     let Restore { file, moment, identity, how, only, empty_host, config, konsuld } = restore;
     let mut then = None;
     let fetched;
@@ -86,11 +105,11 @@ pub(crate) async fn run(restore: Restore, context: &Context) -> anyhow::Result<E
         let (identity, konsuld) = (&identity, &konsuld);
         // If all nodes are lost, there is no node to ask.
         let has_node = !empty_host;
-        let source = Source { place: &file, identity, konsuld, has_node, is_moved: how.allow_cluster_change };
+        let source = Source { place: &file, identity, konsuld, has_node, is_moved: how.allow_cluster_change, options };
         let made = then.insert(moment.make(source, context).await?);
         context.output.note(&made.in_words());
         if let Some(earlier) = made.predecessor.as_ref().filter(|_| only.is_empty()) {
-            earlier.check(&made.archive, konsuld, context)?;
+            earlier.check(&made.archive, options, konsuld, context)?;
         }
         &made.archive
     } else {
@@ -104,11 +123,11 @@ pub(crate) async fn run(restore: Restore, context: &Context) -> anyhow::Result<E
         return Box::pin(restore_acl(readable, &only, how, context)).await;
     }
     if how.dry_run || !how.yes {
-        let Some(what) = preview(readable, how, context).await? else { return Ok(Exit::Done) };
+        let Some(what) = preview(readable, how, &konsuld, context).await? else { return Ok(Exit::Done) };
         let question = format!("Replace all keys in the cluster at {} by {what}?", context.client.servers()[0]);
         confirm(&question, "restoring replaces all keys in the cluster; use --yes to confirm it", context)?;
     }
-    let restored = replace(readable, how, context).await?;
+    let restored = replace(readable, how, &konsuld, context).await?;
     context.output.result(&restored, || restored.in_words(readable.name()))
 }
 
@@ -157,9 +176,14 @@ pub(super) fn left_out(keys: u64) -> String {
 }
 
 /// Replaces the state of the cluster without asking for confirmation.
-pub(super) async fn replace(from: &Readable, how: How, context: &Context) -> anyhow::Result<Restored> {
+pub(super) async fn replace(
+    from: &Readable,
+    how: How,
+    konsuld: &Konsuld,
+    context: &Context,
+) -> anyhow::Result<Restored> {
     Ok(match from.format()? {
-        Format::Konsul => Restored::Konsul(Box::new(send(ARCHIVE.into(), from, how, context).await?)),
+        Format::Konsul => Restored::Konsul(Box::new(Box::pin(send_whole(from, how, konsuld, context)).await?)),
         Format::Consul => {
             let archive = consul::verify(from)?;
             upload("/v1/snapshot".into(), &from.path(), archive.file_bytes, context).await?.bytes().await?;
@@ -197,7 +221,12 @@ fn into_empty_host(
 
 /// Verifies an archive, and returns a description of it for the confirmation. A dry run prints it, and returns `None`. The server verifies
 /// the archive again before the change, because the file may change in the meantime.
-pub(super) async fn preview(readable: &Readable, how: How, context: &Context) -> anyhow::Result<Option<String>> {
+pub(super) async fn preview(
+    readable: &Readable,
+    how: How,
+    konsuld: &Konsuld,
+    context: &Context,
+) -> anyhow::Result<Option<String>> {
     if readable.format()? == Format::Consul {
         if how.dry_run {
             let name = readable.name();
@@ -205,7 +234,7 @@ pub(super) async fn preview(readable: &Readable, how: How, context: &Context) ->
         }
         return Ok(Some(format!("the state of index {}", consul::verify(readable)?.index)));
     }
-    let would: RestoreAnswer = send(ARCHIVE.into(), readable, How { dry_run: true, ..how }, context).await?;
+    let would = Box::pin(send_whole(readable, How { dry_run: true, ..how }, konsuld, context)).await?;
     if !how.dry_run {
         if !how.yes {
             context.output.note(&summary::in_words(&would));
@@ -248,6 +277,27 @@ async fn restore_acl(archive: &Readable, only: &[String], how: How, context: &Co
     }
     let answer: AclRestoreAnswer = send(path(), archive, how, context).await?;
     context.output.result(&answer, || in_words(&answer))
+}
+
+/// Sends an archive that replaces all keys. Adds the names of both datacenters, which a server before 0.5.0 does not return.
+async fn send_whole(
+    archive: &Readable,
+    how: How,
+    konsuld: &Konsuld,
+    context: &Context,
+) -> anyhow::Result<RestoreAnswer> {
+    let mut answer: RestoreAnswer = send(ARCHIVE.into(), archive, how, context).await?;
+    if answer.datacenter.is_empty() {
+        let add_names = async {
+            answer.archive.maker.datacenter = konsuld.inspect(archive)?.maker.datacenter;
+            [answer.datacenter] = context.client.get::<[String; 1]>("/v1/catalog/datacenters").await?;
+            anyhow::Ok(())
+        };
+        if let Err(error) = add_names.await {
+            context.output.warn(&format!("Note: it is unknown whether the archive is of this datacenter: {error:#}"));
+        }
+    }
+    Ok(answer)
 }
 
 async fn send<T: DeserializeOwned>(

@@ -36,7 +36,7 @@ pub(super) fn newest_write(archive: &ArchiveFacts) -> String {
     format!("Newest write: {}", output::with_age(&archive.until, now_ms()))
 }
 
-/// Warns if the datacenter had another name than `ours`, or may have had one. Servers before 0.5.0 leave `ours` empty.
+/// Warns if the datacenter had another name than `ours`, or may have had one. `ours` is empty if it is unknown.
 pub(super) fn datacenter(archive: &ArchiveFacts, ours: &str) -> Option<String> {
     match archive.maker.datacenter.as_deref() {
         name if ours.is_empty() || name == Some(ours) => None,

@@ -69,7 +69,7 @@ pub(super) async fn run(rollback: Rollback, context: &Context) -> anyhow::Result
     if !rollback.no_backup {
         rollback.save(context).await?;
     }
-    let restored = restore::replace(&readable, how, context).await;
+    let restored = restore::replace(&readable, how, &rollback.konsuld, context).await;
     if restored.is_err() && rollback.archive.is_none() && !rollback.no_backup {
         let text = format!(
             "to try again, specify the archive {archive}, because the newest one is now the backup of the current state"
@@ -111,7 +111,7 @@ impl Rollback {
     ) -> anyhow::Result<Readable> {
         let verified = async {
             let readable = archive.fetch(context).await?.decrypted(&self.identity)?;
-            restore::preview(&readable, how, context).await?;
+            restore::preview(&readable, how, &self.konsuld, context).await?;
             anyhow::Ok(readable)
         };
         let verified = verified.await;
@@ -119,15 +119,16 @@ impl Rollback {
             return verified;
         }
         let all = backup_location::all(&self.from, context.output).await?;
+        let options = &how.repeated_options();
         match verified {
             Ok(readable) => {
                 if let Some(earlier) = Predecessor::of(cluster_id, &all.0, &self.from) {
-                    earlier.check(&readable, &self.konsuld, context)?;
+                    earlier.check(&readable, options, &self.konsuld, context)?;
                 }
                 Ok(readable)
             }
             Err(error) => {
-                let source = Source::of(&self.from, &self.identity, &self.konsuld);
+                let source = Source { options, ..Source::of(&self.from, &self.identity, &self.konsuld) };
                 Err(with_older_state(error, &BackupIndex::of(all, cluster_id, now_ms()), source, context).await)
             }
         }

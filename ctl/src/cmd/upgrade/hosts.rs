@@ -1,6 +1,6 @@
 //! Runs commands as root on the hosts of nodes, over SSH.
 
-use crate::{cmd::precondition, exit::unmet};
+use crate::{cmd::precondition, exit::unmet, shell::quoted};
 use anyhow::Context as _;
 use std::{
     ffi::OsString,
@@ -94,16 +94,6 @@ impl Drop for Hosts {
             // A connection that cannot be closed here ends by itself.
             let _ = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
         }
-    }
-}
-
-/// Quotes a text for a shell, which then reads it as one word.
-fn quoted(word: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:=,@%+".contains(&byte);
-    if !word.is_empty() && word.bytes().all(is_plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
     }
 }
 
