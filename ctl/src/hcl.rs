@@ -78,6 +78,13 @@ pub(crate) fn scalar<'m>(members: &'m Members, name: &str) -> Option<&'m str> {
     member(members, name)?.as_str()
 }
 
+/// Converts a file whose lines end with a carriage return alone. Its first comment would otherwise hide the rest.
+///
+/// Consul ignores that rest, so this is not for texts that a migration takes from Consul.
+pub(crate) fn with_line_feeds(text: String) -> String {
+    if text.trim_end().contains('\n') || !text.trim_end().contains('\r') { text } else { text.replace('\r', "\n") }
+}
+
 pub(crate) fn parse(text: &str) -> anyhow::Result<Members> {
     let mut parser = Parser { rest: text };
     parser.document().map_err(|error| {

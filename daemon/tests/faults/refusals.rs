@@ -1,8 +1,25 @@
-//! `konsulctl acl refusals` speaks for all servers.
+//! Requests that a policy refuses, and their list, which covers all servers.
 
 use crate::support::wait::so;
 use crate::support::{Cluster, ask, konsulctl, wait_until};
 use serde_json::Value;
+
+#[test]
+fn a_comment_hides_no_rule_of_a_policy_file_whatever_its_line_ends_are() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    konsulctl::done(node, "acl enable");
+    let file = cluster.dir.join("rules.hcl");
+    let lines = [r#"key_prefix "" { policy = "read" }"#, "# except", r#"key "secret" { policy = "deny" }"#];
+    for (between, last) in [("\r", "\r"), ("\r", "\n"), ("\r\n", "\r\n")] {
+        std::fs::write(&file, lines.join(between) + last).unwrap();
+        konsulctl::done(node, &format!("acl policy write app {}", file.display()));
+        let token: Value =
+            serde_json::from_str(&konsulctl::done(node, "acl token create --policy app --json")).unwrap();
+        let status = |key| ask(node, token["SecretID"].as_str().unwrap(), &format!("GET /v1/kv/{key}"), "").status;
+        assert_eq!(["other", "secret"].map(status), [404, 403], "{between:?} {last:?}");
+    }
+}
 
 #[test]
 fn the_refusals_of_all_servers_are_listed_and_a_silent_server_is_named() {
@@ -35,6 +52,8 @@ fn the_refusals_of_all_servers_are_listed_and_a_silent_server_is_named() {
     };
     konsulctl::done(leader, "acl enable --watch");
     times(0);
+    let covered: Value = serde_json::from_str(&konsulctl::done(leader, "acl refusals --json --with-period")).unwrap();
+    assert!(covered["since"] == since().trim_end() && covered["refusals"].is_array(), "{covered}");
     // A restart loses the refusals of one server, which shortens the period.
     let cleared = since();
     cluster.nodes[followers[0]].terminate();

@@ -5,7 +5,7 @@ use crate::{
     client::{ApiRequest, Client},
     context::Context,
     exit::Exit,
-    file,
+    file, hcl,
     json::text,
 };
 use serde_json::{Value, json};
@@ -61,7 +61,8 @@ pub(super) async fn run(policies: Policies, context: &Context) -> anyhow::Result
 
 async fn write(args: &Write, context: &Context) -> anyhow::Result<Exit> {
     let Write { name, file, description } = args;
-    let rules = file::read_text(file)?;
+    // Not in the servers: all of their versions must read a stored policy alike.
+    let rules = hcl::with_line_feeds(file::read_text(file)?);
     let before = POLICY.listed(&[name], context).await?.unwrap_or_default();
     let description = description.as_deref().unwrap_or_else(|| text(&before, "Description"));
     // Without its datacenters, a policy for another datacenter would begin to apply here.

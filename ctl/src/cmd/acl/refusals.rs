@@ -9,6 +9,7 @@ use crate::{
     output,
 };
 use konsul_api::{acl::Refusal, headers};
+use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
@@ -21,13 +22,16 @@ pub(crate) struct Refusals {
     /// Print a policy for each client that allows the refused requests. Review it before you use it
     #[arg(long)]
     as_policy: bool,
+    /// With --json: print an object with the list as `refusals`, and the beginning of the period that it covers as `since`
+    #[arg(long, conflicts_with = "as_policy")]
+    with_period: bool,
 }
 
 pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Exit> {
     let answer = context.client.ask(&ApiRequest::get("/v1/acl/refusals")).await?;
     let forgotten: u64 = answer.header(headers::FORGOTTEN).and_then(|count| count.parse().ok()).unwrap_or(0);
     let unreached = answer.header(headers::UNREACHED).map(str::to_owned);
-    let since = answer.header(headers::RECORDED_SINCE).map(|since| output::with_age(since, now_ms()));
+    let since = answer.header(headers::RECORDED_SINCE).map(str::to_owned);
     let refusals: Vec<Refusal> = answer.json().await?;
     if forgotten > 0 {
         let text = format!(
@@ -37,8 +41,15 @@ pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Ex
     }
     let silent = silent_agents::names(context).await?;
     let is_whole = unreached.as_deref() == Some("") && silent.is_empty();
-    print(args, &refusals, if is_whole { "nothing was refused" } else { "no refusal is known" }, context)?;
-    context.output.note(&match since {
+    let nothing = if is_whole { "nothing was refused" } else { "no refusal is known" };
+    if args.as_policy {
+        print_policies(&refusals, context)?;
+    } else if args.with_period {
+        context.output.result(&json!({ "since": since, "refusals": refusals }), || table(&refusals, nothing))?;
+    } else {
+        context.output.result(&refusals, || table(&refusals, nothing))?;
+    }
+    context.output.note(&match since.map(|since| output::with_age(&since, now_ms())) {
         Some(since) => format!("This covers the time since {since}, when the list was cleared or a server started."),
         None => "The period that this covers is unknown, because a server runs an older version.".to_owned(),
     });
@@ -60,22 +71,24 @@ pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Ex
     Ok(Exit::Done)
 }
 
-fn print(args: &Refusals, refusals: &[Refusal], nothing: &str, context: &Context) -> anyhow::Result<Exit> {
-    if args.as_policy {
-        let policies = policies(refusals);
-        if policies.len() > 1 {
-            let count = policies.len();
-            context.output.warn(&format!("these are the policies of {count} clients; give each client only its own"));
-        }
-        return context.output.result(&policies, || {
-            let texts = policies.iter().map(|(client, rules)| format!("# {client}\n{rules}"));
-            texts.collect::<Vec<_>>().join("\n").trim_end().to_owned()
-        });
+fn print_policies(refusals: &[Refusal], context: &Context) -> anyhow::Result<Exit> {
+    let policies = policies(refusals);
+    if policies.len() > 1 {
+        let count = policies.len();
+        context.output.warn(&format!("these are the policies of {count} clients; give each client only its own"));
     }
-    context.output.list(refusals, nothing, || {
-        let row = |refusal: &Refusal| output::row(&[&client(refusal), &refusal.missing, &refusal.times, &refusal.last]);
-        output::table(&["CLIENT", "LACKS", "TIMES", "LAST"], refusals.iter().map(row))
+    context.output.result(&policies, || {
+        let texts = policies.iter().map(|(client, rules)| format!("# {client}\n{rules}"));
+        texts.collect::<Vec<_>>().join("\n").trim_end().to_owned()
     })
+}
+
+fn table(refusals: &[Refusal], nothing: &str) -> String {
+    if refusals.is_empty() {
+        return nothing.to_owned();
+    }
+    let row = |refusal: &Refusal| output::row(&[&client(refusal), &refusal.missing, &refusal.times, &refusal.last]);
+    output::table(&["CLIENT", "LACKS", "TIMES", "LAST"], refusals.iter().map(row))
 }
 
 fn client(refusal: &Refusal) -> String {
