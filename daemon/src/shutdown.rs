@@ -66,8 +66,12 @@ impl ReloadRequests {
     }
 }
 
-/// Starts to receive SIGHUPs. Must be called inside the runtime.
+/// Starts to receive SIGHUPs, and to ignore the user-defined signals, which scripts for Consul send. Must be called inside the runtime.
 pub fn hangups() -> Result<Hangups, ShutdownError> {
+    for (name, kind) in [("SIGUSR1", SignalKind::user_defined1()), ("SIGUSR2", SignalKind::user_defined2())] {
+        // The handler stays installed without its receiver.
+        drop(signal(kind).map_err(|source| ShutdownError { signal: name, source })?);
+    }
     let signal = signal(SignalKind::hangup()).map_err(|source| ShutdownError { signal: "SIGHUP", source })?;
     let (sender, requests) = mpsc::channel(1);
     Ok(Hangups { signal, requests, sender })

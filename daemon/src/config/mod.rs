@@ -132,6 +132,10 @@ pub struct ClusterSection {
     pub form: Form,
     /// A member that has been unreachable for this long is critical in the catalog.
     pub critical_after: Duration,
+    /// Whether an agent leaves when its host is powered off.
+    pub leaves_on_shutdown: bool,
+    /// The shortest TTL of a new session.
+    pub session_ttl_min: Duration,
     /// Retention of audit rows; zero: until the maximum number is reached.
     pub audit_keep: Duration,
     /// Lifetime of the certificates that the cluster's own authority issues.

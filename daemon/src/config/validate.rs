@@ -55,6 +55,8 @@ pub(super) fn build(settings: &Settings, tls_off: Option<&Origin>, default_name:
         peers,
         form,
         critical_after: check.get(&keys::CLUSTER_CRITICAL_AFTER),
+        leaves_on_shutdown: check.get(&keys::CLUSTER_LEAVE_ON_SHUTDOWN),
+        session_ttl_min: check.get(&keys::CLUSTER_SESSION_TTL_MIN),
         audit_keep: check.get(&keys::CLUSTER_AUDIT_KEEP),
         certificate_life: check.get(&keys::CLUSTER_CERTIFICATE_LIFE),
         sealing_key_file: check.get(&keys::CLUSTER_SEALING_KEY_FILE),
@@ -324,10 +326,16 @@ impl Check<'_> {
             }
         }
         let listen = self.get(&keys::HTTP_LISTEN);
+        let https = self.https();
+        let plain = listen.first().map(|address| url_of("http", *address, &node.name));
+        let url = plain.or_else(|| Some(url_of("https", *https.listen.first()?, &node.name)));
+        if url.is_none() {
+            self.refuse(&keys::HTTP_LISTEN, "`http.listen` is empty; add an address, or set `https.listen`");
+        }
         HttpConfig {
-            advertise: self.get(&keys::HTTP_ADVERTISE).unwrap_or_else(|| url_of(listen[0], &node.name)),
+            advertise: self.get(&keys::HTTP_ADVERTISE).or(url).unwrap_or_default(),
             listen,
-            https: self.https(),
+            https,
             admin_socket: self.get(&keys::HTTP_ADMIN_SOCKET),
             datacenter: self.get(&keys::HTTP_DATACENTER),
             non_leader_writes: self.get(&keys::HTTP_NON_LEADER_WRITES),
@@ -433,6 +441,10 @@ impl Check<'_> {
     }
 }
 
-fn url_of(listen: SocketAddr, name: &str) -> String {
-    if listen.ip().is_unspecified() { format!("http://{name}:{}", listen.port()) } else { format!("http://{listen}") }
+fn url_of(scheme: &str, listen: SocketAddr, name: &str) -> String {
+    if listen.ip().is_unspecified() {
+        format!("{scheme}://{name}:{}", listen.port())
+    } else {
+        format!("{scheme}://{listen}")
+    }
 }

@@ -48,6 +48,8 @@ pub(crate) enum Kind {
     Networks,
     /// A DNS server as `ip` or `ip:port`.
     Server,
+    /// A list of such servers.
+    Servers,
     /// A list of `name=value`.
     Pairs,
     /// A number from 0 to 1.
@@ -189,11 +191,12 @@ impl Kind {
             Kind::Duration { min_ms, max_ms } => format!("a duration from {min_ms}ms to {max_ms}ms, like \"10s\""),
             Kind::Address(_) => "an address to listen on, like \"0.0.0.0:8300\"".into(),
             Kind::Addresses(_) => "a list of addresses to listen on, like [\"127.0.0.1:8500\"]".into(),
-            Kind::AddressesOrNone(_) => "a list of addresses to listen on, like [\"127.0.0.1:8600\"], or []".into(),
+            Kind::AddressesOrNone(usual) => format!("a list of addresses to listen on, like [\"{usual}\"], or []"),
             Kind::Choice(choices) => format!("one of {}", choices.join(", ")),
             Kind::Choices(choices) => format!("a list of some of {}", choices.join(", ")),
             Kind::Networks => "a list of networks or addresses, like [\"10.0.0.0/8\"]".into(),
             Kind::Server => "the address of a DNS server, like \"10.0.0.2\" or \"10.0.0.2:53\"".into(),
+            Kind::Servers => "a list of addresses of DNS servers, like [\"10.0.0.2\", \"10.0.0.3:53\"]".into(),
             Kind::Pairs => "a list of at most 64 texts, like [\"rack=r1\"]; names of at most 128 letters, digits, `-` and `_` that do not begin with `consul-`, values of at most 512 characters".into(),
             Kind::Share => "a number from 0 to 1, like 0.1".into(),
             Kind::Flag => "true or false".into(),
@@ -232,6 +235,7 @@ impl Kind {
             }
             (Kind::Networks, Raw::List(items)) => return networks(items),
             (Kind::Server, Raw::Text(text)) => server(text).map(Value::Address),
+            (Kind::Servers, Raw::List(items)) => return servers(items),
             (Kind::Pairs, Raw::List(items)) if items.len() <= 64 => return texts(items, self, is_pair),
             (Kind::Share, Raw::Fraction(text)) => share(text),
             (Kind::Share, Raw::Number(number)) => share(&number.to_string()),
@@ -248,7 +252,7 @@ impl Kind {
 
     fn is_list(self) -> bool {
         matches!(self, Kind::Texts(..) | Kind::Choices(_) | Kind::Networks | Kind::Pairs | Kind::Peers)
-            || matches!(self, Kind::Addresses(_) | Kind::AddressesOrNone(_))
+            || matches!(self, Kind::Addresses(_) | Kind::AddressesOrNone(_) | Kind::Servers)
     }
 
     /// Converts the text of a variable or a flag. Lists and tables are written in TOML as in the file, or in shorter forms.
@@ -344,6 +348,16 @@ fn is_label(text: &str) -> bool {
 fn server(text: &str) -> Option<SocketAddr> {
     let with_port = text.parse::<SocketAddr>().ok().filter(|address| address.port() != 0);
     with_port.or_else(|| text.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, 53)))
+}
+
+fn servers(items: &[Node]) -> Result<Value, BadValue> {
+    let read = |Node { line, raw }: &Node| {
+        let found = if let Raw::Text(text) = raw { server(text) } else { None };
+        found.ok_or_else(|| {
+            BadValue::on(*line, format!("holds {}, expected {}", raw.describe(), Kind::Server.expected()))
+        })
+    };
+    items.iter().map(read).collect::<Result<_, _>>().map(Value::Addresses)
 }
 
 fn is_url(text: &str) -> bool {

@@ -1,6 +1,7 @@
 //! The configuration of the DNS interface.
 
 use crate::clock::rate::RateConfig;
+use ipnet::IpNet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -25,6 +26,15 @@ pub struct DnsConfig {
     pub udp: UdpLimits,
     pub tcp: TcpLimits,
     pub overrides: DnsOverrides,
+    /// `None`: names outside of the domains are refused.
+    pub recursion: Option<Recursion>,
+}
+
+/// The servers that resolve other names, and the clients that may use them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Recursion {
+    pub servers: Vec<SocketAddr>,
+    pub clients: Vec<IpNet>,
 }
 
 /// The keys about the content of answers that the configuration of a host sets itself. A server answers the clients of a host without a server

@@ -69,7 +69,7 @@ pub fn start(
 async fn serve(parts: ForwarderParts, runtime: Handle, stop: CancellationToken) {
     let ForwarderParts { sockets, config, metrics, upstream } = parts;
     let connections = Connections::new(config.tcp, stop.clone());
-    let admission = Admission::new(&config.udp.rate, metrics);
+    let admission = Admission::new(&config, metrics);
     let forwarder = Rc::new(Forwarder {
         admission,
         upstream,
@@ -116,6 +116,7 @@ async fn forward_all(
     socket.set_nonblocking(true)?;
     let is_wildcard = udp::tell_destination(&socket)?;
     let socket = Rc::new(UdpSocket::from_std(socket)?);
+    let replies = udp::Replies { socket: Rc::clone(&socket), tasks: tasks.clone() };
     let places = Arc::new(Semaphore::new(QUERIES_MAX));
     let mut query = vec![0; udp::QUERY_BYTES_MAX];
     loop {
@@ -132,30 +133,20 @@ async fn forward_all(
         };
         let (query, mut reply) = (&query[..arrived.bytes], Vec::new());
         let Some(request) = forwarder.answer_here(query, Client::Udp(arrived.client), &mut reply) else {
-            send(&socket, &reply, &arrived).await;
+            replies.send(&forwarder.admission, query, &mut reply, arrived).await;
             continue;
         };
         // Not waiting for a place, because the next queries may need no server.
         let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
-            send(&socket, &forwarder.or_last(&request, false, None), &arrived).await;
+            replies.send(&forwarder.admission, query, &mut forwarder.or_last(&request, false, None), arrived).await;
             continue;
         };
-        let (query, socket, forwarder) = (query.to_vec(), Rc::clone(&socket), Rc::clone(forwarder));
+        let (query, replies, forwarder) = (query.to_vec(), replies.clone(), Rc::clone(forwarder));
         tasks.spawn_local(async move {
-            let reply = forwarder.answer_elsewhere(&request, &query, false).await;
-            send(&socket, &reply, &arrived).await;
+            let mut reply = forwarder.answer_elsewhere(&request, &query, false).await;
+            replies.send(&forwarder.admission, &query, &mut reply, arrived).await;
             drop(place);
         });
-    }
-}
-
-/// Sends a reply, if there is one.
-async fn send(socket: &UdpSocket, reply: &[u8], arrived: &udp::Arrived) {
-    if !reply.is_empty()
-        && let Err(error) = socket.async_io(Interest::WRITABLE, || udp::send(socket, reply, arrived)).await
-    {
-        // The client repeats its query, or is gone.
-        tracing::debug!(%error, client = %arrived.client, "a DNS reply was not sent");
     }
 }
 
@@ -190,8 +181,8 @@ enum FollowError {
 }
 
 impl Answers for Forwarder {
-    fn metrics(&self) -> &DnsMetrics {
-        &self.admission.metrics
+    fn admission(&self) -> &Admission {
+        &self.admission
     }
 
     async fn answer(&self, query: &[u8], reply: &mut Vec<u8>) -> bool {

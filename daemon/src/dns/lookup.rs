@@ -55,7 +55,7 @@ pub(super) fn topics(zone: &Zone, name: &Name, kind: RecordType) -> Vec<Topic> {
     let NameCategory::Ours(domain) = zone.place(name) else { return Vec::new() };
     let of_service = |name: &str| [Watched::Services, Watched::Checks].map(|it| Topic::key(it, name.as_bytes())).into();
     match (kind, zone.subject(name, domain)) {
-        (RecordType::SOA | RecordType::NS, _) => of_service(SERVERS),
+        (RecordType::SOA | RecordType::NS, Subject::Parent) => of_service(SERVERS),
         (_, Subject::Service { name, .. }) => of_service(&name),
         (_, Subject::Node { name }) => vec![Topic::key(Watched::Nodes, name.as_bytes())],
         // A prepared query may select any service.
@@ -101,7 +101,7 @@ impl Lookup<'_> {
         };
         let asked = DomainQuestion { name, domain, kind, aliases_left };
         match kind {
-            RecordType::SOA => {
+            RecordType::SOA if name.iter().len() == domain.iter().len() => {
                 let servers = self.servers(domain)?;
                 let entries = self.authority(domain);
                 return Ok(Reply { entries, authority: servers, ..Reply::of(ResponseCode::NoError) });

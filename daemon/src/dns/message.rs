@@ -128,6 +128,31 @@ fn question(query: &[u8]) -> Option<&[u8]> {
     query.get(HEADER_BYTES..end + 5).filter(|_| is_alone)
 }
 
+/// Returns a label for metrics. Rare types share one, which limits the number of labels.
+pub(super) fn type_label(kind: RecordType) -> &'static str {
+    match kind {
+        RecordType::A => "A",
+        RecordType::AAAA => "AAAA",
+        RecordType::SRV => "SRV",
+        RecordType::PTR => "PTR",
+        RecordType::TXT => "TXT",
+        RecordType::ANY => "ANY",
+        RecordType::SOA | RecordType::NS => "zone",
+        _ => "other",
+    }
+}
+
+/// Returns whether the first answer in a reply of this module is an alias, without parsing the others.
+pub(super) fn begins_with_alias(reply: &[u8]) -> bool {
+    let rest = question(reply).and_then(|question| reply.get(HEADER_BYTES + question.len() + POINTER_BYTES..));
+    rest.is_some_and(|rest| rest.starts_with(&u16::from(RecordType::CNAME).to_be_bytes()))
+}
+
+/// Returns a message as it is sent over TCP.
+pub(super) fn with_length(message: &[u8]) -> Vec<u8> {
+    [&to_u16(message.len()).to_be_bytes(), message].concat()
+}
+
 /// Returns the reply to an unsupported version of EDNS. It states that this node supports version 0.
 fn bad_version(query: &[u8]) -> Unanswerable {
     let Unanswerable::Refused(code, mut reply) = refused(query, ResponseCode::BADVERS) else {

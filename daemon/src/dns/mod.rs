@@ -17,6 +17,7 @@ mod lookup;
 mod message;
 mod names;
 mod records;
+mod recursor;
 mod resolver;
 mod responder;
 mod shared_answers;
@@ -31,7 +32,7 @@ mod recording;
 #[cfg(test)]
 mod tests;
 
-pub use config::{DnsConfig, DnsOverrides, RecordRules, TcpLimits, UdpLimits};
+pub use config::{DnsConfig, DnsOverrides, RecordRules, Recursion, TcpLimits, UdpLimits};
 pub use followed::questions;
 pub use for_agents::{AgentDns, AskingHost};
 pub use resolver::{NotShown, Protocol};

@@ -2,8 +2,9 @@
 
 use super::cache::{AnswerCache, Found, Made, order};
 use super::config::DnsConfig;
-use super::message::{self, Request, Unanswerable};
+use super::message::{self, Request, Transport, Unanswerable};
 use super::records::Reply;
+use super::recursor::{Recursor, Unfinished};
 use super::resolver::{Protocol, Resolver};
 use super::zone::NameCategory;
 use crate::acl::Access;
@@ -12,12 +13,12 @@ use crate::metrics::{DnsMetrics, DnsResult};
 use crate::raft::{Consensus, ReadError, ReadPermit};
 use crate::telemetry::chain;
 use hickory_proto::op::{Query, ResponseCode};
-use hickory_proto::rr::RecordType;
 use ipnet::IpNet;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::rc::Rc;
 use std::time::Instant;
 
 /// Answers queries on the single thread of the interface.
@@ -57,14 +58,16 @@ pub(super) struct Admission {
     /// Networks without that limit.
     exempt: Vec<IpNet>,
     rate: Rate,
+    recursor: Option<Rc<Recursor>>,
     pub(super) metrics: DnsMetrics,
 }
 
 impl Admission {
-    pub(super) fn new(limits: &RateConfig, metrics: DnsMetrics) -> Admission {
+    pub(super) fn new(config: &DnsConfig, metrics: DnsMetrics) -> Admission {
+        let limits = &config.udp.rate;
         // All addresses of a network share one limit, so exempt addresses are checked before.
         let rate = Rate::new(RateConfig { exempt: Vec::new(), ..limits.clone() });
-        Admission { exempt: limits.exempt.clone(), rate, metrics }
+        Admission { exempt: limits.exempt.clone(), rate, recursor: Recursor::new(config, metrics.clone()), metrics }
     }
 
     /// Parses a query. Returns `None` if it gets no complete answer. Its short reply is then appended to `out`, if it gets one.
@@ -85,7 +88,19 @@ impl Admission {
             message::write_ask_again(out, &request);
             return None;
         }
+        // Decided here, so that an agent needs no server for these names.
+        if self.recursor.as_ref().is_some_and(|recursor| recursor.is_foreign(&request.question)) {
+            self.count(&request, DnsResult::Refused);
+            let reply = Reply::of_others(ResponseCode::Refused);
+            message::write(out, &request, &reply, &mut [], Transport::Tcp, &mut rand::rng());
+            return None;
+        }
         Some(request)
+    }
+
+    /// Returns the rest of the work if this reply needs a recursor. Every reply passes here before it is sent.
+    pub(super) fn unfinished(&self, query: &[u8], reply: &mut [u8], client: IpAddr) -> Option<Unfinished> {
+        self.recursor.as_ref()?.unfinished(query, reply, client)
     }
 
     /// Returns whether the network of this address may receive another complete reply. The limit protects victims: an attacker can
@@ -96,13 +111,17 @@ impl Admission {
     }
 
     pub(super) fn count(&self, request: &Request, result: DnsResult) {
-        self.metrics.count(word(request.question.query_type()), result);
+        let is_taken_over = matches!(result, DnsResult::Refused | DnsResult::Failed)
+            && self.recursor.as_ref().is_some_and(|recursor| recursor.takes_over(&request.question));
+        if !is_taken_over {
+            self.metrics.count(message::type_label(request.question.query_type()), result);
+        }
     }
 }
 
 impl Responder {
     pub(super) fn new(config: DnsConfig, access: Access, metrics: DnsMetrics) -> Responder {
-        let admission = Admission::new(&config.udp.rate, metrics);
+        let admission = Admission::new(&config, metrics);
         let memory = Memory { kept: AnswerCache::default(), random: SmallRng::from_rng(&mut rand::rng()) };
         Responder {
             resolver: Resolver::new(config, access),
@@ -202,20 +221,6 @@ fn result(reply: &Reply) -> DnsResult {
         ResponseCode::NXDomain => DnsResult::NoName,
         ResponseCode::ServFail => DnsResult::Failed,
         _ => DnsResult::Refused,
-    }
-}
-
-/// Returns a label for metrics. Rare types share one, which limits the number of labels.
-fn word(kind: RecordType) -> &'static str {
-    match kind {
-        RecordType::A => "A",
-        RecordType::AAAA => "AAAA",
-        RecordType::SRV => "SRV",
-        RecordType::PTR => "PTR",
-        RecordType::TXT => "TXT",
-        RecordType::ANY => "ANY",
-        RecordType::SOA | RecordType::NS => "zone",
-        _ => "other",
     }
 }
 

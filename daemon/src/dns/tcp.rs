@@ -1,16 +1,21 @@
 //! Answers queries over TCP, where each message is preceded by its length.
 
 use super::config::TcpLimits;
-use super::responder::{Client, Responder};
+use super::message::with_length;
+use super::responder::{Admission, Client, Responder};
 use crate::clock::places::Places;
 use crate::clock::rate::household;
 use crate::metrics::DnsMetrics;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use std::io;
 use std::net::IpAddr;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -26,15 +31,19 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 /// Answers the queries of connections.
 pub(super) trait Answers: 'static {
-    fn metrics(&self) -> &DnsMetrics;
+    fn admission(&self) -> &Admission;
+
+    fn metrics(&self) -> &DnsMetrics {
+        &self.admission().metrics
+    }
 
     /// Appends the reply to `reply`. Returns false if there is none.
     async fn answer(&self, query: &[u8], reply: &mut Vec<u8>) -> bool;
 }
 
 impl Answers for Responder {
-    fn metrics(&self) -> &DnsMetrics {
-        &self.admission.metrics
+    fn admission(&self) -> &Admission {
+        &self.admission
     }
 
     async fn answer(&self, query: &[u8], reply: &mut Vec<u8>) -> bool {
@@ -83,7 +92,7 @@ pub(super) async fn serve<A: Answers>(listener: std::net::TcpListener, responder
                     let stop = stop.clone();
                     connections.tasks.spawn_local(async move {
                         responder.metrics().connections.inc();
-                        if let Err(error) = converse(stream, &*responder, &stop).await {
+                        if let Err(error) = converse(stream, client.ip(), &*responder, &stop).await {
                             tracing::debug!(%client, %error, "a DNS connection was closed");
                         }
                         responder.metrics().connections.dec();
@@ -103,29 +112,51 @@ pub(super) async fn serve<A: Answers>(listener: std::net::TcpListener, responder
     }
 }
 
-/// Answers the queries of a connection, one after the other.
-async fn converse(mut stream: TcpStream, responder: &impl Answers, stop: &CancellationToken) -> io::Result<()> {
+/// Answers the queries of a connection, one after the other. Only replies that wait for a recursor are overtaken (RFC 7766).
+async fn converse(
+    mut stream: TcpStream,
+    client: IpAddr,
+    responder: &impl Answers,
+    stop: &CancellationToken,
+) -> io::Result<()> {
     stream.set_nodelay(true)?;
+    let (mut reader, mut writer) = stream.split();
     let mut query = Vec::new();
+    let mut waiting = FuturesUnordered::new();
     loop {
-        let next = timeout(IDLE_MAX, read(&mut stream, &mut query));
+        let next = {
+            let mut next = pin!(stop.run_until_cancelled(timeout(IDLE_MAX, read(&mut reader, &mut query))));
+            loop {
+                tokio::select! {
+                    next = &mut next => break next,
+                    Some(reply) = waiting.next() => write(&mut writer, reply).await?,
+                }
+            }
+        };
         // This node is stopping, or the client was idle for too long.
-        let Some(Ok(next)) = stop.run_until_cancelled(next).await else { return Ok(()) };
-        if !next? {
-            return Ok(());
+        let Some(Ok(next)) = next else { break };
+        let mut reply = Vec::new();
+        if !next? || !responder.answer(&query, &mut reply).await {
+            break;
         }
-        let mut reply = vec![0; LENGTH_BYTES];
-        if !responder.answer(&query, &mut reply).await {
-            return Ok(());
+        match responder.admission().unfinished(&query, &mut reply, client) {
+            Some(unfinished) => waiting.push(async move { unfinished.finish(true).await }),
+            None => write(&mut writer, Some(reply)).await?,
         }
-        let length = u16::try_from(reply.len() - LENGTH_BYTES).expect("a message is no longer than its length says");
-        reply[..LENGTH_BYTES].copy_from_slice(&length.to_be_bytes());
-        timeout(IDLE_MAX, stream.write_all(&reply)).await??;
     }
+    while let Some(reply) = waiting.next().await {
+        write(&mut writer, reply).await?;
+    }
+    Ok(())
+}
+
+async fn write(stream: &mut WriteHalf<'_>, reply: Option<Vec<u8>>) -> io::Result<()> {
+    let reply = reply.ok_or_else(|| io::Error::other("the answer of a recursor cannot be encoded"))?;
+    timeout(IDLE_MAX, stream.write_all(&with_length(&reply))).await?
 }
 
 /// Reads a message. Returns false if the client has closed the connection instead.
-async fn read(stream: &mut TcpStream, query: &mut Vec<u8>) -> io::Result<bool> {
+async fn read(stream: &mut ReadHalf<'_>, query: &mut Vec<u8>) -> io::Result<bool> {
     let mut length = [0; LENGTH_BYTES];
     match stream.read_exact(&mut length).await {
         Ok(_) => {}

@@ -478,6 +478,7 @@ fn config() -> DnsConfig {
         udp: UdpLimits { answers_max: 3, bytes_max: 8_192, marks_truncated: true, rate },
         tcp: TcpLimits { connections_max: 1, connections_per_client_max: 1 },
         overrides: DnsOverrides::default(),
+        recursion: None,
     }
 }
 

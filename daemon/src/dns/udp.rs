@@ -1,6 +1,6 @@
 //! Answers queries over UDP.
 
-use super::responder::{Client, Responder};
+use super::responder::{Admission, Client, Responder};
 use nix::libc::{in_addr, in_pktinfo, in6_addr, in6_pktinfo};
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt, sockopt,
@@ -14,6 +14,7 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 /// Maximum size of a query. Valid queries with all usual options are smaller.
 pub(super) const QUERY_BYTES_MAX: usize = 4_096;
@@ -43,7 +44,8 @@ pub(super) async fn serve(socket: std::net::UdpSocket, responder: Rc<Responder>,
 async fn serve_socket(socket: std::net::UdpSocket, responder: &Responder, stop: &CancellationToken) -> io::Result<()> {
     socket.set_nonblocking(true)?;
     let is_wildcard = tell_destination(&socket)?;
-    let socket = UdpSocket::from_std(socket)?;
+    let socket = Rc::new(UdpSocket::from_std(socket)?);
+    let replies = Replies { socket: Rc::clone(&socket), tasks: TaskTracker::new() };
     let (mut query, mut reply) = (vec![0; QUERY_BYTES_MAX], Vec::new());
     while let Some(ready) = stop.run_until_cancelled(socket.readable()).await {
         ready?;
@@ -64,14 +66,44 @@ async fn serve_socket(socket: std::net::UdpSocket, responder: &Responder, stop: 
             if !responder.respond(&query[..arrived.bytes], Client::Udp(arrived.client), permit.as_ref(), &mut reply) {
                 continue;
             }
-            let sent = socket.async_io(Interest::WRITABLE, || send(&socket, &reply, &arrived)).await;
-            if let Err(error) = sent {
-                // The client repeats its query, or is gone.
-                tracing::debug!(%error, client = %arrived.client, "a DNS reply was not sent");
-            }
+            replies.send(&responder.admission, &query[..arrived.bytes], &mut reply, arrived).await;
         }
     }
+    replies.tasks.close();
+    replies.tasks.wait().await;
     Ok(())
+}
+
+/// Sends the replies of a socket.
+#[derive(Clone)]
+pub(super) struct Replies {
+    pub(super) socket: Rc<UdpSocket>,
+    /// Owns the replies that wait for a recursor.
+    pub(super) tasks: TaskTracker,
+}
+
+impl Replies {
+    /// Sends a reply, if there is one. Does not wait for recursors.
+    pub(super) async fn send(&self, admission: &Admission, query: &[u8], reply: &mut [u8], arrived: Arrived) {
+        let Some(unfinished) = admission.unfinished(query, reply, arrived.client) else {
+            return self.send_now(reply, &arrived).await;
+        };
+        let replies = self.clone();
+        self.tasks.spawn_local(async move {
+            if let Some(reply) = unfinished.finish(false).await {
+                replies.send_now(&reply, &arrived).await;
+            }
+        });
+    }
+
+    async fn send_now(&self, reply: &[u8], arrived: &Arrived) {
+        if !reply.is_empty()
+            && let Err(error) = self.socket.async_io(Interest::WRITABLE, || send(&self.socket, reply, arrived)).await
+        {
+            // The client repeats its query, or is gone.
+            tracing::debug!(%error, client = %arrived.client, "a DNS reply was not sent");
+        }
+    }
 }
 
 /// Enables the destination address of received queries, if the socket listens on all addresses of the host. Its replies must come
@@ -116,7 +148,7 @@ fn destination(message: &ControlMessageOwned) -> Option<IpAddr> {
 }
 
 /// Sends a reply from the address that was queried.
-pub(super) fn send(socket: &UdpSocket, reply: &[u8], arrived: &Arrived) -> io::Result<()> {
+fn send(socket: &UdpSocket, reply: &[u8], arrived: &Arrived) -> io::Result<()> {
     let (socket, slices, flags) = (socket.as_raw_fd(), [IoSlice::new(reply)], MsgFlags::MSG_DONTWAIT);
     let sent = match arrived.to {
         None => sendmsg(socket, &slices, &[], flags, Some(&arrived.from)),

@@ -30,7 +30,7 @@ use tokio_util::task::TaskTracker;
 /// Section `http` of the configuration. Defaults and bounds are in the configuration's table of keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpConfig {
-    /// Addresses to listen on; never empty.
+    /// Addresses to listen on; if empty, there is no port for plain HTTP.
     pub listen: Vec<SocketAddr>,
     /// The port for clients that use TLS.
     pub https: HttpsConfig,
@@ -164,6 +164,8 @@ pub struct Cluster {
     pub liveness: AgentLiveness,
     /// Answers DNS queries of hosts without a server.
     pub agent_dns: AgentDns,
+    /// The shortest TTL of a new session.
+    pub session_ttl_min: Duration,
     /// Accepts the request to join another cluster.
     pub lobby: EntryHandle,
 }

@@ -6,11 +6,11 @@
 
 use crate::acl::{Access, Caller, Guard, Principal};
 use crate::http::config::{Host, USUAL_SOCKET};
-use crate::http::context::{ApiRequest, Context};
+use crate::http::context::{ApiRequest, Context, NodeState};
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::ApiError;
 use crate::http::protocol::query::QueryString;
-use crate::http::route::{Acl, Method, Route, Writes};
+use crate::http::route::{Acl, Handler, Method, Route, Writes};
 use crate::raft::{Committed, Consensus, Consistency, ProposeError};
 use crate::storage::AclEnforcement;
 use hyper::header::{AUTHORIZATION, HeaderMap};
@@ -58,20 +58,34 @@ fn sent_token<'a>(query: &'a QueryString<'_>, headers: &'a HeaderMap) -> Option<
 
 /// Returns the headers with the default token of this host, if the request needs it. The clients of an agent have that of the agent.
 pub(crate) fn with_default_token(
-    host: &Host,
+    node: &NodeState<'_>,
+    route: &Route,
     client: &Client,
     query: &QueryString<'_>,
     headers: &HeaderMap,
 ) -> Option<Box<HeaderMap>> {
-    let token = host.default_token.load();
+    let token = node.host().default_token.load();
     let token = token.as_deref()?;
-    if matches!(client, Client::Local(_) | Client::Agent(_)) || sent_token(query, headers).is_some() {
+    let applies = match client {
+        Client::Remote(_) | Client::Encrypted(..) => true,
+        // The admin socket of an agent has no permissions to the data of the cluster.
+        Client::Local(_) => matches!(node, NodeState::Agent(_)) && is_about_data(route),
+        Client::Agent(_) => false,
+    };
+    if !applies || sent_token(query, headers).is_some() {
         return None;
     }
     // On the heap, so that the futures of other requests stay small.
     let mut headers = Box::new(headers.clone());
     headers.insert(TOKEN, token.clone());
     Some(headers)
+}
+
+/// Returns whether a route concerns the data of the cluster. The others have to work for administrators even with an invalid default token.
+fn is_about_data(route: &Route) -> bool {
+    matches!(route.handler, Handler::Query(_) | Handler::Member(_))
+        && !matches!(route.acl, Acl::Nothing | Acl::AgentHost | Acl::Administrator)
+        && right(route.acl).is_none()
 }
 
 /// Returns the hash by which the state identifies a secret.

@@ -37,6 +37,10 @@ label! {
         Invalid => "invalid",
         /// Its network asks too often over UDP; it has to ask again over TCP.
         Limited => "limited",
+        /// A recursor has answered.
+        Recursed => "recursed",
+        /// No recursor has answered, or too many queries wait for them.
+        RecursorFailed => "recursor_failed",
     }
 }
 

@@ -5,6 +5,7 @@
 
 use super::build::TransportError;
 use super::listen::{OwnFile, Ports};
+use super::power_off;
 use super::reload::Reloader;
 use super::remote_catalog::RemoteCatalog;
 use super::server_search::ServerSearch;
@@ -310,14 +311,19 @@ impl RunningAgent {
     /// Waits until there is a reason to stop, and logs it.
     pub async fn until_stopped(&self, stop: &CancellationToken) -> End {
         let mut departure = self.departure.clone();
+        let power_off = power_off::mark(&self.config);
         let depart = tokio::select! {
             () = stop.cancelled() => None,
             Ok(departure) = departure.wait_for(Option::is_some) => *departure,
         };
+        if depart.is_none() && power_off.is_some_and(|mark| mark.exists()) && power_off::leave(&self.upstream).await {
+            // Not the exit code of a host that has left: the unit would then wait for its sockets, which stop after it.
+            self.left();
+        }
         depart.map_or(End::Requested, |depart| depart(self))
     }
 
-    /// A client of this host let it leave the cluster.
+    /// The host has left the cluster at its own request.
     fn left(&self) -> End {
         tracing::info!("this host has left its cluster and stops; it can join with a new token");
         self.forget();

@@ -71,6 +71,9 @@ impl Ports {
             Some(wanted) => (peer_listeners(wanted, rpc, &mut list)?, None),
             None => (Vec::new(), unserved(rpc)?),
         };
+        if config.http.listen.is_empty() && passed.close(HTTP) > 0 {
+            tracing::warn!("a socket for plain HTTP was passed, but http.listen is empty: stop konsul-http.socket");
+        }
         let tcp = take(HTTP, &config.http.listen, passed.tcp(HTTP)?, &mut list)?;
         let https = take(HTTPS, &config.http.https.listen, passed.tcp(HTTPS)?, &mut list)?;
         let issuers = take(ISSUERS, &config.http.https.issuer_listen, Vec::new(), &mut list)?;

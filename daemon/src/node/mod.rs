@@ -19,6 +19,7 @@ mod member_file;
 mod member_reply;
 pub mod offline;
 mod opening;
+mod power_off;
 mod recovered;
 mod rejoin;
 mod reload;

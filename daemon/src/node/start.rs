@@ -385,6 +385,7 @@ impl Member {
             certificates,
             liveness,
             agent_dns,
+            session_ttl_min: config.cluster.session_ttl_min,
             lobby: lobby.clone(),
         };
         let requests = opening::Http { begin, agent, cluster, threads, stop: http.stop.clone() };

@@ -105,6 +105,7 @@ fn the_default_token_of_a_host_applies_only_to_its_own_clients_without_a_token()
         assert_eq!(statuses(""), expected);
     }
     assert_eq!([statuses("anonymous"), statuses("unknown")], [[403; 2]; 2]);
+    assert_eq!(konsulctl::done(agent, "kv get a"), "1", "the admin socket of an agent has the default token, too");
     // No token replaces the admin socket.
     assert_eq!([server, agent].map(|host| ask(host, &root, "GET /v1/internal/migration/state", "").status), [403; 2]);
     // A reload applies a changed file, and the doctor judges the token that is in use.

@@ -12,7 +12,9 @@ mod catalog;
 mod checks;
 mod crash;
 mod datacenter;
+mod host_settings;
 mod lock_command;
+mod recursors;
 mod redirects;
 mod snapshot;
 #[allow(dead_code, unused_imports, clippy::explicit_write, reason = "shared with tests that use the rest of it")]

@@ -119,6 +119,11 @@ fn expected(name: &str, kind: &str, recorded: &Value) -> Value {
         ("dn1.node.consul", "AAAA" | "SRV") => {
             expected["authority"] = json!(["consul. 0 SOA ns.consul. hostmaster.consul. <uint> 3600 600 86400 0"]);
         }
+        // Only the domain itself has this record. BIND treats an answer with another name as a failure.
+        ("dweb.service.consul", "SOA") => {
+            expected["authority"] = std::mem::replace(&mut expected["answer"], json!([]));
+            expected["additional"] = json!([]);
+        }
         _ => {}
     }
     expected

@@ -62,6 +62,7 @@ impl Node {
             (None, None) => Command::new(daemon),
         };
         command.arg("--config").arg(&self.config);
+        command.env("RUNTIME_DIRECTORY", self.runtime_dir());
         if self.credentials.exists() {
             command.env("CREDENTIALS_DIRECTORY", &self.credentials);
         }
@@ -80,7 +81,7 @@ impl Node {
         *self.program.lock().unwrap() = program.to_owned();
     }
 
-    fn signal(&self, signal: Signal) {
+    pub(crate) fn signal(&self, signal: Signal) {
         let child = self.child.lock().unwrap();
         let child = child.as_ref().unwrap_or_else(|| panic!("{} does not run", self.name));
         kill_process(Pid::from_child(child), signal).unwrap();
@@ -176,6 +177,11 @@ impl Node {
     }
 
     /// Returns an HTTP client for this node.
+    /// Returns the path that stands for `RuntimeDirectory=` of the unit.
+    pub(crate) fn runtime_dir(&self) -> PathBuf {
+        self.config.with_extension("run")
+    }
+
     pub(crate) fn client(&self) -> Http {
         Http::new(self.http)
     }

@@ -117,7 +117,7 @@ impl Settings {
     /// Returns the addresses on which the node listens: for clients, resolvers and other nodes.
     pub(super) fn listens(&self) -> Vec<(&'static str, SocketAddr)> {
         let http = self.texts("http", "listen");
-        let http = if http.is_empty() { vec!["127.0.0.1:8500"] } else { http };
+        let http = if self.get("http", "listen").is_none() { vec!["127.0.0.1:8500"] } else { http };
         let rpc = self.text("peer", "listen").unwrap_or("0.0.0.0:8300");
         let dns = self.texts("dns", "listen").into_iter().map(|address| ("dns.listen", address));
         let https = self.texts("https", "listen").into_iter().map(|address| ("https.listen", address));

@@ -17,7 +17,7 @@ use anyhow::bail;
 use session::{Session, Taken};
 use std::{ffi::OsString, time::Duration};
 
-/// The server's minimum TTL of sessions.
+/// The shortest TTL that every server accepts. It leaves the command time to end before the lock is free.
 const TTL_MIN: Duration = Duration::from_secs(10);
 const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 

@@ -23,7 +23,9 @@ pub(super) async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
     let here = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
     if let Ok(port) = port.parse() {
         if let Ok(ip) = host.parse::<IpAddr>() {
-            return Ok(vec![SocketAddr::new(ip, port)]);
+            // A service that reports `[::]` as its address may listen on IPv4 only.
+            let ipv4 = (ip == Ipv6Addr::UNSPECIFIED).then_some(Ipv4Addr::LOCALHOST.into());
+            return Ok([ip].into_iter().chain(ipv4).map(|ip| SocketAddr::new(ip, port)).collect());
         }
         // The resolver of the system accepts the name of an interface only with link-local addresses.
         if let Some((ip, zone)) = host.split_once('%')

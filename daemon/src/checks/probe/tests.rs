@@ -399,6 +399,13 @@ async fn a_trusted_self_signed_certificate_needs_its_name_its_dates_and_its_key(
 }
 
 #[tokio::test]
+async fn a_server_with_ipv4_only_is_found_by_the_wildcard_of_ipv6() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port().to_string();
+    connect::connect(&crate::checks::target::Address { host: "::".to_owned(), port }).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_server_with_ipv6_only_is_found_as_localhost_and_with_a_zone() {
     // Some containers have no IPv6.
     let Ok(socket) = UdpSocket::bind("[::1]:0").await else { return };

@@ -85,6 +85,8 @@ impl Subject {
     fn host_names(&self) -> Vec<SanType> {
         let mut names: Vec<&str> = vec![&self.name];
         names.extend(self.hosts.iter().map(String::as_str).chain(OF_EVERY_HOST));
+        let in_dns = format!("{}.node.consul", self.name.trim_end_matches('.'));
+        names.extend([in_dns.as_str(), "consul.service.consul"]);
         let mut seen = BTreeSet::new();
         let name = |name: &str| match name.parse() {
             Ok(address) => Some(SanType::IpAddress(address)),

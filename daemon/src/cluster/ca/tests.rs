@@ -68,7 +68,7 @@ fn nothing_but_the_key_is_taken_from_a_request() {
     let uris = names.iter().filter(|name| matches!(name, GeneralName::URI(_))).count();
     assert_eq!(uris, 2, "{names:?}");
     let hosts = Facts::of(&certificate).unwrap().hosts;
-    assert_eq!(hosts, ["n9", "localhost", "127.0.0.1", "::1"]);
+    assert_eq!(hosts, ["n9", "localhost", "127.0.0.1", "::1", "n9.node.consul", "consul.service.consul"]);
     assert!(!parsed.basic_constraints().unwrap().is_some_and(|constraints| constraints.value.ca));
     let uses = parsed.extended_key_usage().unwrap().unwrap().value;
     assert!(uses.client_auth && uses.server_auth && !uses.code_signing && !uses.any);

@@ -3,7 +3,7 @@
 use super::super::listen::exclude_each_other;
 use super::super::settings::Origin;
 use super::{Check, Typed, keys};
-use crate::dns::{DnsConfig, DnsOverrides, RecordRules, TcpLimits, UdpLimits};
+use crate::dns::{DnsConfig, DnsOverrides, RecordRules, Recursion, TcpLimits, UdpLimits};
 use crate::http::HttpConfig;
 use konsul_api::time::millis;
 use std::net::SocketAddr;
@@ -26,6 +26,7 @@ impl Check<'_> {
             self.refuse(&keys::DNS_LISTEN, text);
         }
         let domains = [self.get(&keys::DNS_DOMAIN)].into_iter().chain(self.get(&keys::DNS_ALT_DOMAIN)).collect();
+        let recursion = self.recursion(&listen);
         DnsConfig {
             listen,
             is_listen_default,
@@ -50,16 +51,39 @@ impl Check<'_> {
                 connections_max: self.get(&keys::DNS_TCP_CONNECTIONS_MAX),
                 connections_per_client_max: self.get(&keys::DNS_TCP_CONNECTIONS_PER_CLIENT_MAX),
             },
-            overrides: self.overrides(),
+            overrides: self.overrides(recursion.is_some()),
+            recursion,
         }
     }
 
-    fn overrides(&self) -> DnsOverrides {
+    fn recursion(&mut self, listen: &[SocketAddr]) -> Option<Recursion> {
+        let servers = self.get(&keys::DNS_RECURSORS);
+        let is_own = |server: &&SocketAddr| {
+            listen.iter().any(|own| own == *server || (server.ip().is_loopback() && exclude_each_other(*own, **server)))
+        };
+        if let Some(server) = servers.iter().find(is_own) {
+            let text =
+                format!("`dns.recursors` contains {server}, where this node listens itself; name another server");
+            self.refuse(&keys::DNS_RECURSORS, text);
+        }
+        (!servers.is_empty()).then(|| Recursion { servers, clients: self.get(&keys::DNS_RECURSOR_CLIENTS) })
+    }
+
+    /// An agent with recursors has to know its own names without a server, so it does not inherit them.
+    fn overrides(&self, has_recursors: bool) -> DnsOverrides {
         let seconds = |key| self.if_set(key).map(|_| self.seconds(key));
         DnsOverrides {
-            domain: self.if_set(&keys::DNS_DOMAIN),
-            alt_domain: self.if_set(&keys::DNS_ALT_DOMAIN),
-            answers_reverse: self.if_set(&keys::DNS_REVERSE),
+            domain: if has_recursors { Some(self.get(&keys::DNS_DOMAIN)) } else { self.if_set(&keys::DNS_DOMAIN) },
+            alt_domain: if has_recursors {
+                Some(self.get(&keys::DNS_ALT_DOMAIN))
+            } else {
+                self.if_set(&keys::DNS_ALT_DOMAIN)
+            },
+            answers_reverse: if has_recursors {
+                Some(self.get(&keys::DNS_REVERSE))
+            } else {
+                self.if_set(&keys::DNS_REVERSE)
+            },
             node_ttl: seconds(&keys::DNS_NODE_TTL),
             service_ttl: seconds(&keys::DNS_SERVICE_TTL),
             soa_minimum: seconds(&keys::DNS_SOA_MINIMUM),

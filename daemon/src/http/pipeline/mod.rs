@@ -207,7 +207,7 @@ async fn respond(
             let Host { datacenter, node_name, .. } = node.host();
             let node_name = client.agent().map_or(node_name.as_str(), |host| &host.name);
             let datacenter = &datacenter.name();
-            let with_token = rights::with_default_token(node.host(), client, &query, &parts.headers);
+            let with_token = rights::with_default_token(&node, route, client, &query, &parts.headers);
             let (uri, headers) = (&parts.uri, with_token.as_deref().unwrap_or(&parts.headers));
             let asker = Caller::of(rights::who(client, &query, headers));
             let mut request = ApiRequest { client, asker, uri, headers, rest, query, datacenter, node_name, options };

@@ -7,6 +7,7 @@ mod direct;
 mod half_close;
 mod probe_thread;
 mod shared_stream;
+mod target_escaper;
 mod timeouts;
 mod tls_port;
 mod wire;
@@ -452,7 +453,7 @@ async fn serve_connection<S>(
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (clock, sending) = (HeadClock::new(), SendClock::new());
-    let io = TokioIo::new(Timed { before, stream: stream.clone(), clock: clock.clone(), sending: sending.clone() });
+    let io = TokioIo::new(Timed::new(before, stream.clone(), clock.clone(), sending.clone()));
     let requests = Answering {
         server: &server,
         client: &client,

@@ -1,5 +1,6 @@
 //! Measures how long a client takes to send the head of a request and to read a response.
 
+use super::target_escaper::TargetEscaper;
 use bytes::Bytes;
 use konsul_api::number::to_u64;
 use std::io;
@@ -124,13 +125,23 @@ impl Drop for Answering<'_> {
     }
 }
 
-/// A stream that reports reads and writes to the clocks.
+/// A stream that reports reads and writes to the clocks, and escapes the targets of its requests.
 pub(crate) struct Timed<S> {
-    /// Bytes that were already read from the stream. They are returned first.
-    pub(crate) before: Bytes,
-    pub(crate) stream: S,
-    pub(crate) clock: Arc<HeadClock>,
-    pub(crate) sending: Arc<SendClock>,
+    /// Bytes that were already read from the stream and escaped. They are returned first.
+    before: Bytes,
+    stream: S,
+    escaper: TargetEscaper,
+    clock: Arc<HeadClock>,
+    sending: Arc<SendClock>,
+}
+
+impl<S> Timed<S> {
+    /// `before` has the bytes that were already read, from the beginning of a request.
+    pub(crate) fn new(before: Bytes, stream: S, clock: Arc<HeadClock>, sending: Arc<SendClock>) -> Timed<S> {
+        let mut escaper = TargetEscaper::default();
+        let before = escaper.escaped(&before).map_or(before, Bytes::from);
+        Timed { before, stream, escaper, clock, sending }
+    }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Timed<S> {
@@ -144,6 +155,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for Timed<S> {
         let before = buf.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
         if polled.is_ready() && buf.filled().len() > before {
+            if let Some(escaped) = self.escaper.escaped(&buf.filled()[before..]) {
+                buf.set_filled(before);
+                self.before = escaped.into();
+                return self.poll_read(cx, buf);
+            }
             self.clock.bytes_came();
         }
         polled

@@ -8,11 +8,17 @@ use super::{Requests, Server, not_accepted, serve_connection};
 use crate::http::protocol::client::{Client, PortKind};
 use crate::tls::ClientTls;
 use bytes::Bytes;
+use konsul_api::sync::lock;
+use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::server::TlsStream;
 use tokio_util::task::TaskTracker;
+
+/// The least time between two warnings about handshakes, because every client can cause them.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The TLS settings of a port, and the routes that it serves.
 #[derive(Clone)]
@@ -47,7 +53,7 @@ async fn serve(port: Port, server: Arc<Server>, stream: TcpStream, client: Socke
     let stream = tokio::select! {
         done = tokio::time::timeout(patience, port.tls.accept(stream)) => match done {
             Ok(Ok(stream)) => stream,
-            Ok(Err(error)) => return tracing::debug!(%client, %error, "TLS handshake failed"),
+            Ok(Err(error)) => return log_failure(client, &error),
             Err(_) => {
                 server.refused().slow_head.inc();
                 return tracing::debug!(%client, "TLS handshake did not complete in time");
@@ -57,6 +63,20 @@ async fn serve(port: Port, server: Arc<Server>, stream: TcpStream, client: Socke
     };
     serve_stream(server, stream, Client::Encrypted(client, port.serves), place.activity.clone()).await;
     drop(place);
+}
+
+/// Warns if this node has refused the certificate or the algorithms of a client, which only receives the number of an alert.
+fn log_failure(client: SocketAddr, error: &io::Error) {
+    use rustls::Error::{InvalidCertificate, NoCertificatesPresented, PeerIncompatible};
+    static LAST_WARNING: Mutex<Option<Instant>> = Mutex::new(None);
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+    let is_refusal = matches!(cause, Some(InvalidCertificate(_) | NoCertificatesPresented | PeerIncompatible(_)));
+    let mut last = lock(&LAST_WARNING);
+    if !is_refusal || last.is_some_and(|last| last.elapsed() < WARNING_INTERVAL) {
+        return tracing::debug!(%client, %error, "TLS handshake failed");
+    }
+    *last = Some(Instant::now());
+    tracing::warn!(%client, %error, "the TLS handshake of a client was refused; see \"TLS for clients\" in operate.md");
 }
 
 /// Serves a connection after its handshake.

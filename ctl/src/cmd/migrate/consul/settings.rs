@@ -3,8 +3,10 @@
 use super::{configuration::Document, definitions};
 use crate::{
     cmd::transfer::{Forecast, Item},
+    duration::parse_go,
     hcl::{Members, Value, scalar},
 };
+use std::{ops::RangeInclusive, time::Duration};
 
 /// The effect of the move on a setting.
 #[derive(Debug, Clone, Copy)]
@@ -33,7 +35,12 @@ pub(crate) enum Form {
     Bytes,
     Seconds,
     Duration,
+    /// A duration, limited to [`SESSION_TTL_MIN`].
+    SessionTtl,
 }
+
+/// The values that `cluster.session_ttl_min` accepts.
+pub(crate) const SESSION_TTL_MIN: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(10);
 
 /// The names of settings, separated by spaces, and their fate. The name of a block covers all of its members.
 const SETTINGS: &[(&str, Fate)] = &[
@@ -67,11 +74,14 @@ const SETTINGS: &[(&str, Fate)] = &[
     (
         "ca_file ca_path verify_incoming verify_incoming_https tls.defaults.ca_file tls.defaults.ca_path \
          tls.defaults.verify_incoming tls.https.ca_file tls.https.ca_path tls.https.verify_incoming",
-        Step("as https.client_ca_file, if clients of HTTPS need certificates"),
+        Step(
+            "as https.client_ca_file, if clients of HTTPS need certificates; these need X.509 version 3, and neither P-521 nor CA:TRUE",
+        ),
     ),
     ("limits.kv_max_value_size", Same("http.value_bytes_max", Form::Bytes)),
     ("limits.txn_max_req_len", Same("http.txn_bytes_max", Form::Bytes)),
     ("limits.http_max_conns_per_client", Same("http.connections_per_client_max", Form::Number)),
+    ("session_ttl_min", Same("cluster.session_ttl_min", Form::SessionTtl)),
     ("log_level", Key("log.level")),
     ("acl.tokens.default acl_token", Key("http.default_token_file")),
     ("acl.tokens.dns", Lost("the anonymous token gets its permissions to read hosts and services, also over HTTP")),
@@ -94,11 +104,11 @@ const SETTINGS: &[(&str, Fate)] = &[
     (
         "bootstrap bootstrap_expect retry_join start_join retry_interval retry_max rejoin_after_leave \
          leave_on_terminate skip_leave_on_interrupt server_rejoin_age_max auto_config",
-        Idle("a host joins once, with a token, and stays until it is removed"),
+        Idle("a host joins once, with a token, and stays until it is removed; see cluster.leave_on_shutdown"),
     ),
     (
         "performance raft_protocol raft_snapshot_interval raft_snapshot_threshold raft_trailing_logs raft_boltdb \
-         raft_logstore cache rpc use_streaming_backend discovery_max_stale session_ttl_min check_update_interval \
+         raft_logstore cache rpc use_streaming_backend discovery_max_stale check_update_interval \
          dns_config.use_cache dns_config.cache_max_age dns_config.disable_compression http_config.use_cache \
          limits.rpc_rate limits.rpc_max_burst limits.rpc_max_conns_per_client limits.rpc_handshake_timeout \
          limits.rpc_client_timeout limits.https_handshake_timeout raft_prevote_disabled discard_check_output \
@@ -146,7 +156,7 @@ const SETTINGS: &[(&str, Fate)] = &[
         Lost("Konsul has one datacenter; requests to and from others fail"),
     ),
     ("segment segments partition", Lost("Konsul has no segments and no partitions")),
-    ("recursor recursors", Lost("Konsul refuses names outside of its domain; let a resolver forward only that domain")),
+    ("recursor recursors", Lost("Konsul refuses names outside of its domain until you set dns.recursors")),
     ("dns_config.a_record_limit", Lost("Konsul limits only answers over UDP without EDNS")),
     (
         "telemetry.statsd_address telemetry.statsite_address telemetry.dogstatsd_addr telemetry.circonus_api_token \
@@ -227,6 +237,9 @@ fn loss_by_value(name: &str, value: &Value) -> Option<&'static str> {
         "acl.default_policy" | "acl_default_policy" if value.is("allow") => {
             Some("Konsul refuses what no rule allows; with access control on, `migrate` needs \"deny\"")
         }
+        "session_ttl_min" if value.as_str().and_then(parse_go).is_some_and(|ttl| !SESSION_TTL_MIN.contains(&ttl)) => {
+            Some("cluster.session_ttl_min gets the nearest time from 1s to 10s")
+        }
         "disable_remote_exec" if value.is("false") => Some("`consul exec` reaches no host"),
         "addresses.http" | "addresses.https" if is_socket => Some("clients of this socket have to use TCP"),
         _ if name.starts_with("dns_config.service_ttl.") && name != "dns_config.service_ttl.*" => {
@@ -269,6 +282,7 @@ mod tests {
                 "ports { http = 1 grpc = 2 grpc_tls = -1 new = 3 }",
                 "+ports.http, -ports.grpc, .ports.grpc_tls, -ports.new",
             ),
+            (r#"session_ttl_min = "2s" session_ttl_min = "1m""#, "+session_ttl_min, -session_ttl_min"),
             ("ports {} ports = 1 watches = [] service = 1", ".ports, -ports, .watches, -service"),
             ("connect { enabled = false } connect { enabled = true }", ".connect, -connect"),
             (

@@ -80,7 +80,7 @@ impl Config {
                     self.set(
                         "http.listen",
                         vec![protocol.konsul_aside().to_string()],
-                        "Konsul, which needs one address",
+                        "`migrate`, which needs plain HTTP",
                     );
                 }
                 (Protocol::Https, true) => {}
@@ -134,6 +134,10 @@ fn converted(value: &str, form: Form) -> Option<Toml> {
         Form::Number => number()?.into(),
         Form::Bytes => format!("{}B", number()?).into(),
         Form::Seconds => format!("{}s", number()?).into(),
+        Form::SessionTtl => {
+            let (min, max) = settings::SESSION_TTL_MIN.into_inner();
+            format!("{}ms", millis(duration::parse_go(value)?.clamp(min, max))).into()
+        }
         Form::Duration if value == "0" => "0s".into(),
         Form::Duration => match millis(duration::parse_go(value)?) {
             ms if ms % 1000 == 0 => format!("{}s", ms / 1000).into(),

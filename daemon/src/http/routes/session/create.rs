@@ -10,7 +10,6 @@ const SECOND: i64 = 1_000_000_000;
 const LOCK_DELAY_DEFAULT: Nanos = Nanos(15 * SECOND);
 /// A numeric lock delay is in seconds up to this value, and in nanoseconds beyond it.
 const LOCK_DELAY_SECONDS_MAX: i64 = 1_000;
-const TTL_MIN: Duration = Duration::from_secs(10);
 const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// A session as described by the body of a request.
@@ -55,7 +54,11 @@ impl Object<'_> for NewSession {
     fn members(&mut self, list: &mut Members<'_>) {
         list.member("Name", &mut self.name, "A name for operators.");
         list.member("Node", &mut self.node, "The host that the session belongs to. Default: the answering host.");
-        list.member("TTL", &mut self.ttl, "The session ends if it is not renewed for twice this time, 10s to 24h.");
+        list.member(
+            "TTL",
+            &mut self.ttl,
+            "The session ends if it is not renewed for twice this time, from `cluster.session_ttl_min` (10s) to 24h.",
+        );
         let about = "What happens to the keys that the session holds when it ends. Default: release.";
         list.one_of("Behavior", &mut self.behavior, &["release", "delete"], about);
         let about = "The time after its end for which no session can lock these keys. Default: 15s; at most 60s.";
@@ -103,7 +106,7 @@ impl NewSession {
     }
 
     /// Returns the session to propose, or Consul's error text if the request is invalid.
-    pub(super) fn checked(&self, id: [u8; 16]) -> Result<Session<'_>, String> {
+    pub(super) fn checked(&self, id: [u8; 16], ttl_min: Duration) -> Result<Session<'_>, String> {
         if self.node().is_empty() {
             return Err("Must provide Node".to_owned());
         }
@@ -121,7 +124,7 @@ impl NewSession {
             lock_delay_ns: u64::try_from(self.lock_delay.0).unwrap_or(0),
             behavior,
             ttl: &self.ttl,
-            ttl_ms: ttl_ms(&self.ttl)?,
+            ttl_ms: ttl_ms(&self.ttl, ttl_min)?,
             checks: refs(&self.checks),
             node_checks: refs(&self.node_checks),
             service_checks: of_services
@@ -135,14 +138,14 @@ fn refs(texts: &[String]) -> Vec<&str> {
 }
 
 /// Parses the TTL; 0 means that the session does not expire.
-fn ttl_ms(text: &str) -> Result<u64, String> {
+fn ttl_ms(text: &str, min: Duration) -> Result<u64, String> {
     if text.is_empty() {
         return Ok(0);
     }
     let ttl_ns = duration::parse(text).map_err(|why| format!("Session TTL '{text}' invalid: {why}"))?;
     let ttl = u64::try_from(ttl_ns).ok().map(Duration::from_nanos);
-    if ttl_ns != 0 && !ttl.is_some_and(|ttl| (TTL_MIN..=TTL_MAX).contains(&ttl)) {
-        let (min, max) = (duration::text(TTL_MIN), duration::text(TTL_MAX));
+    if ttl_ns != 0 && !ttl.is_some_and(|ttl| (min..=TTL_MAX).contains(&ttl)) {
+        let (min, max) = (duration::text(min), duration::text(TTL_MAX));
         return Err(format!("Invalid Session TTL '{ttl_ns}', must be between [{min}={max}]"));
     }
     Ok(konsul_api::time::millis(ttl.unwrap_or_default()))
@@ -159,12 +162,14 @@ fn lock_delay(value: Value<'_>, place: Place) -> Result<Nanos, Wrong> {
 mod tests {
     use super::*;
 
+    const TTL_MIN: Duration = Duration::from_secs(10);
+
     fn parsed(body: &str) -> NewSession {
         NewSession::parse(body.as_bytes(), "n1").unwrap()
     }
 
     fn refused(body: &str) -> String {
-        parsed(body).checked([1; 16]).unwrap_err()
+        parsed(body).checked([1; 16], TTL_MIN).unwrap_err()
     }
 
     #[test]
@@ -172,7 +177,7 @@ mod tests {
         let nothing = r#"{"Name":null,"Node":null,"LockDelay":null,"TTL":null,"ServiceChecks":null}"#;
         for body in ["", "null", "{}", r#"{"Unknown":1}"#, nothing] {
             let session = parsed(body);
-            let checked = session.checked([1; 16]).unwrap();
+            let checked = session.checked([1; 16], TTL_MIN).unwrap();
             assert_eq!((checked.node, checked.lock_delay_ns, checked.ttl_ms), ("n1", 15_000_000_000, 0), "{body}");
             assert_eq!((checked.checks.len(), checked.node_checks), (0, vec!["serfHealth"]), "{body}");
             assert_eq!((checked.behavior, checked.service_checks), (Behavior::Release, None), "{body}");
@@ -204,7 +209,7 @@ mod tests {
         let table = [("\"5s\"", 5_000_000_000), ("20", 20_000_000_000), ("20000000000", 20_000_000_000)];
         for (given, expected) in table.into_iter().chain([("\"0s\"", 0), ("\"-1s\"", 0), ("null", 15_000_000_000)]) {
             assert_eq!(
-                parsed(&format!(r#"{{"LockDelay":{given}}}"#)).checked([1; 16]).unwrap().lock_delay_ns,
+                parsed(&format!(r#"{{"LockDelay":{given}}}"#)).checked([1; 16], TTL_MIN).unwrap().lock_delay_ns,
                 expected,
                 "{given}"
             );
@@ -226,7 +231,7 @@ mod tests {
         for (body, expected) in table {
             assert_eq!(refused(body), expected, "{body}");
         }
-        let ttl = |text: &str| parsed(&format!(r#"{{"TTL":"{text}"}}"#)).checked([1; 16]).unwrap().ttl_ms;
+        let ttl = |text: &str| parsed(&format!(r#"{{"TTL":"{text}"}}"#)).checked([1; 16], TTL_MIN).unwrap().ttl_ms;
         assert_eq!((ttl("0s"), ttl("10s"), ttl("24h"), ttl("1m30s")), (0, 10_000, 86_400_000, 90_000));
         let broken = NewSession::parse(b"{bad", "n1").unwrap_err().to_string();
         assert_eq!(broken, "invalid character 'b' looking for beginning of object key string");

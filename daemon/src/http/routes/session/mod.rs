@@ -80,7 +80,7 @@ fn may_write(guard: &Guard, node: &str) -> Result<(), ApiError> {
 pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload, id: Uuid) -> ApiResult {
     let body = upload::read(body, BODY_LIMIT).await?;
     let wanted = NewSession::parse(&body, request.node_name)?;
-    let session = wanted.checked(id.into_bytes()).map_err(ApiError::refused)?;
+    let session = wanted.checked(id.into_bytes(), context.cluster.session_ttl_min).map_err(ApiError::refused)?;
     if wanted.node().eq_ignore_ascii_case(request.node_name) {
         own_node::wait(context, request.node_name).await?;
     }

@@ -1,0 +1,40 @@
+//! Lets an agent leave its cluster when its host is powered off (`cluster.leave_on_shutdown`).
+//!
+//! An upgrade stops the process with the same signal. So `ExecStop=` of the unit asks systemd for the reason, and leaves a mark in the
+//! runtime directory, which systemd deletes after each stop.
+
+use crate::config::Config;
+use crate::telemetry::chain;
+use crate::upstream::{self, Upstream};
+use hyper::Method;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// The longest delay of a shutdown.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns the path that exists if this host has to leave when it stops.
+pub(super) fn mark(config: &Config) -> Option<PathBuf> {
+    if !config.cluster.leaves_on_shutdown {
+        return None;
+    }
+    let dirs = std::env::var_os("RUNTIME_DIRECTORY");
+    if dirs.is_none() {
+        tracing::warn!("cluster.leave_on_shutdown has no effect without konsul.service; use `konsulctl cluster leave`");
+    }
+    Some(std::env::split_paths(&dirs?).next()?.join("power-off"))
+}
+
+/// Returns whether the cluster has confirmed that this host has left.
+pub(super) async fn leave(upstream: &Upstream) -> bool {
+    let request = upstream::request(Method::POST, "/v1/internal/agent/leave", Vec::new()).expect("the path is valid");
+    let error = match timeout(LEAVE_TIMEOUT, Box::pin(upstream.holding(LEAVE_TIMEOUT).ask(request))).await {
+        Ok(Ok(response)) if response.status().is_success() => return true,
+        Ok(Ok(response)) => String::from_utf8_lossy(response.body()).into_owned(),
+        Ok(Err(error)) => chain(&error),
+        Err(_elapsed) => "no server has responded".to_owned(),
+    };
+    tracing::warn!(error, "this host could not leave its cluster; if it stays off, use `konsulctl cluster remove`");
+    false
+}
