@@ -417,8 +417,9 @@ fn every_alert_has_a_runbook_and_a_test_that_fires_and_one_that_does_not() {
             "{alert} is not tried both ways in grafana/alerts/tests"
         );
     }
-    for page in runbooks {
-        assert!(root().join("runbooks").join(&page).is_file(), "no runbooks/{page}");
+    // A unit test of `Reason` checks the values of this label.
+    for page in runbooks.iter().filter(|page| *page != "{{ $labels.runbook }}") {
+        assert!(root().join("runbooks").join(page).is_file(), "no runbooks/{page}");
     }
 }
 

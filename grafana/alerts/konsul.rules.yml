@@ -36,6 +36,22 @@ groups:
               unless on (cluster) instance:konsul_member:last{cluster_id!=""}
           )
 
+  - name: konsul-problems
+    rules:
+      - alert: KonsulProblem
+        # Every problem of the web page, except those that have an alert of their own below.
+        expr: |
+          max by (cluster, cluster_id, reason, runbook) (konsul_problems{
+            reason!~"no_leader|tolerance_reduced|split_brain|state_full|disk_full|service_failing|member_down|host_silent",
+            reason!~"certificate_expiring|ca_expiring|backup_overdue|backup_untested|backup_failed|backup_test_failed"
+          }) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.cluster }} has a problem: {{ $labels.reason }} ({{ $value }})"
+          description: "The web page and `sudo konsulctl doctor` name the hosts, the cause and the next step."
+          runbook_url: file:///usr/share/konsul/runbooks/{{ $labels.runbook }}
+
   - name: konsul-consensus
     rules:
       - alert: KonsulNoLeader
@@ -58,6 +74,15 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }}: {{ $value }} nodes report that they lead"
           description: "More than one node has reported for 30 s that a majority acknowledges it as the leader."
+          runbook_url: file:///usr/share/konsul/runbooks/split-brain.md
+      - alert: KonsulClusterSplit
+        # Also fires if Prometheus reaches only the side that was recovered.
+        expr: max by (cluster, cluster_id) (konsul_problems{reason="split_brain"}) > 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "Former members continue {{ $labels.cluster }} separately"
+          description: "Both sides may accept writes since a recovery. Send all clients to one side."
           runbook_url: file:///usr/share/konsul/runbooks/split-brain.md
       - alert: KonsulQuorumLost
         expr: |
@@ -94,10 +119,11 @@ groups:
       - alert: KonsulNodeDown
         expr: |
           max by (cluster, cluster_id) (konsul_raft_members) - cluster:konsul_members_heard:count > 0
+            or max by (cluster, cluster_id) (konsul_problems{reason="member_down"}) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.cluster }}: {{ $value }} members do not answer Prometheus"
+          summary: "{{ $labels.cluster }}: {{ $value }} members do not answer Prometheus or the leader"
           description: "The members are down, cut off, or not among the targets of Prometheus."
           runbook_url: file:///usr/share/konsul/runbooks/node-down.md
       - alert: KonsulFrequentElections
@@ -415,7 +441,13 @@ groups:
           description: "Backups exist, but none was restored as a test. They may be unusable."
           runbook_url: file:///usr/share/konsul/runbooks/backup-restore.md
       - alert: KonsulBackupFailing
-        expr: sum by (cluster, cluster_id, kind) (increase(konsul_backup_failures_total[1d])) > 0
+        # The counter also has the failures without a leader. The problem outlasts a restart, and stays until the job succeeds.
+        expr: |
+          sum by (cluster, cluster_id, kind) (
+            increase(konsul_backup_failures_total[1d])
+              or label_replace(konsul_problems{reason="backup_failed"}, "kind", "base", "", "")
+              or label_replace(konsul_problems{reason="backup_test_failed"}, "kind", "rehearsal", "", "")
+          ) > 0
         for: 30m
         labels: { severity: warning }
         annotations:

@@ -1,6 +1,8 @@
 //! Metrics of joins, refused connections and the audit.
 
-use super::{Gauge, MembershipMetrics, OneLabel, SessionMetrics, duplicate_processes, label, metric, series};
+use super::{
+    Gauge, MembershipMetrics, OneLabel, ProblemMetrics, SessionMetrics, duplicate_processes, label, metric, series,
+};
 use prometheus_client::metrics::{counter::Counter, family::Family};
 use prometheus_client::registry::Registry;
 
@@ -19,6 +21,7 @@ pub struct ClusterMetrics {
     /// Processes that were turned away because another one has their identity.
     pub duplicate_processes: Counter,
     pub sessions: SessionMetrics,
+    pub problems: ProblemMetrics,
     joins: Family<OneLabel, Counter>,
 }
 
@@ -51,6 +54,7 @@ impl ClusterMetrics {
             agents_outages: metric(registry, "agents_outages", "How often many agents fell silent at the same time while this node led; a rise means that the network failed, and not the hosts"),
             duplicate_processes: duplicate_processes(registry),
             sessions: SessionMetrics::new(registry),
+            problems: ProblemMetrics::new(registry),
             joins: series(registry, "join_attempts", "Attempts to join that this node decided, by result; a rise of refused ones means an old token, or an attacker who guesses", "result", JoinMetric::ALL.map(JoinMetric::word)),
         }
     }

@@ -14,6 +14,7 @@ mod dns;
 mod http;
 mod identity;
 mod issuer;
+mod problems;
 mod process;
 mod reload;
 mod supervision;
@@ -29,6 +30,7 @@ pub use http::{Endpoint, HttpMetrics, Refused, Request};
 pub use identity::{CertificateMetric, IdentityMetrics};
 pub use issuer::{IssuerMetric, IssuerMetrics};
 pub use konsul_replication::metrics::{Gauge, PeerMetrics, SecondsGauge, StorageMetrics};
+pub use problems::ProblemMetrics;
 pub use reload::{ReloadMetrics, ReloadedPart};
 pub use supervision::SupervisionMetrics;
 
@@ -143,6 +145,7 @@ impl Metrics {
 
     /// The exposition text (OpenMetrics 1.0).
     pub fn encode(&self) -> String {
+        self.cluster.problems.scrapes.notify_one();
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry).expect("a String takes everything");
         // The registry takes labels when it is made, and a new node learns its cluster later.

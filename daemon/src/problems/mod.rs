@@ -25,7 +25,7 @@ use cluster::Times;
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
 use konsul_api::kv::NOTIFICATIONS;
 use konsul_api::number::to_u64;
-use konsul_api::problems::{ClusterSummary, Hidden, Problem, ProblemKind, Problems};
+use konsul_api::problems::{ClusterSummary, Hidden, Problem, ProblemKind, Problems, Reason};
 use konsul_state::{Level, Resource, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -81,6 +81,13 @@ pub(crate) fn answer(view: &View, guard: &Guard, facts: &Facts, reported: &Repor
     };
     let Gaps { hidden, unknown } = gaps;
     Ok(Problems { headline, count, problems, planned, hidden, unknown, cluster, changes: Vec::new() })
+}
+
+/// Returns the reason of each problem that an operator sees.
+pub(crate) fn reasons(view: &View, facts: &Facts) -> Result<Vec<Reason>, StateError> {
+    let found = everything(view, facts, &Reported::of(view)?)?;
+    let Answer { problems, .. } = Answer::of(found, &Gaps::default(), facts.now_ms);
+    Ok(problems.iter().filter_map(|problem| problem.reason).collect())
 }
 
 fn everything(view: &View, facts: &Facts, reported: &Reported) -> Result<Vec<Problem>, StateError> {

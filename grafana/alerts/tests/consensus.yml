@@ -85,7 +85,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
-              summary: "c: 1 members do not answer Prometheus"
+              summary: "c: 1 members do not answer Prometheus or the leader"
               description: "The members are down, cut off, or not among the targets of Prometheus."
               runbook_url: file:///usr/share/konsul/runbooks/node-down.md
       - { eval_time: 15m, alertname: KonsulQuorumLost, exp_alerts: [] }
@@ -135,12 +135,13 @@ tests:
       - { series: 'konsul_raft_leader_changes_total{cluster="c", node="n1"}', values: "1x20 2 2 3 3 4 4 5 5 6 6 7 7 8 8 9 9 10 10 11 11 11x20" }
     alert_rule_test:
       - { eval_time: 20m, alertname: KonsulFrequentElections, exp_alerts: [] }
-      - eval_time: 36m
+      # Between two samples, so that the range has the same ones in Prometheus 2 and 3.
+      - eval_time: 36m30s
         alertname: KonsulFrequentElections
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c }
             exp_annotations:
-              summary: "c changed its leader 7 times in 15 minutes"
+              summary: "c changed its leader 7.5 times in 15 minutes"
               description: "Each change stops writes for about a second. Usual causes: a slow disk, the network, or a host without free CPU time."
               runbook_url: file:///usr/share/konsul/runbooks/frequent-elections.md
 

@@ -7,6 +7,7 @@ mod postpone;
 mod query;
 mod scope;
 
+pub(crate) use crate::http::routes::problems::count_problems;
 pub(crate) use metrics::RouteMetrics;
 pub(crate) use postpone::make_pending;
 

@@ -15,14 +15,15 @@ use crate::http::routes::cluster::describe;
 use crate::http::routes::kv::changes;
 use crate::http::validity::Validity;
 use crate::leader::Report;
-use crate::problems::{Certificates, Facts, PROBLEMS_MAX, answer};
+use crate::problems::{Certificates, Facts, PROBLEMS_MAX, answer, reasons};
 use crate::raft::Consensus;
 use crate::watch::Topic;
 use konsul_api::cluster::{ClusterStatus, MemberState};
-use konsul_api::problems::Problems;
+use konsul_api::problems::{Problems, Reason};
 use konsul_state::{Index, StateError, View};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster(
     Method::Get,
@@ -35,6 +36,9 @@ pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster(
 .handler(Handler::Member(|context, request, _| Box::pin(problems(context, request))))];
 
 const ALL: Param = Param::new("all", "List every problem, and not only the first hundred.");
+
+/// Limits the work that scrapes cause, which need no token.
+const COUNT_PAUSE: Duration = Duration::from_secs(3);
 
 struct Found {
     index: Index,
@@ -51,21 +55,8 @@ async fn problems(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         let wait = with_jitter(request.options.wait);
         Box::pin(context.blocking.answer(question, &permit, seen, wait)).await?;
     }
-    let member_disks = context.cluster.consensus.member_disks();
-    let datacenters = Box::pin(datacenter::of_members(&context.cluster.consensus, request.datacenter));
-    let (status, disks, datacenters) =
-        tokio::join!(Box::pin(describe(context)), Box::pin(member_disks.reports()), datacenters);
-    let facts = Facts {
-        learners: Box::pin(silent_learners(&context.cluster.consensus, &status)).await,
-        status,
-        disks,
-        full_state: member_disks.full_state(),
-        certificates: Certificates::of(&context.cluster.certificates),
-        datacenter: request.datacenter.to_owned(),
-        datacenters,
-        now_ms: context.host.clock.wall().as_millis(),
-        problems_max: if request.query.has("all") { usize::MAX } else { PROBLEMS_MAX },
-    };
+    let problems_max = if request.query.has("all") { usize::MAX } else { PROBLEMS_MAX };
+    let facts = facts(context, request.datacenter, problems_max).await;
     let consensus = context.cluster.consensus.clone();
     let workers = &context.reader.large.workers;
     let read = move || {
@@ -80,6 +71,51 @@ async fn problems(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         found.validity.put(response.headers_mut());
     }
     Ok(if found.is_shortened { headers::shortened(response) } else { response })
+}
+
+async fn facts(context: &Context, datacenter: &str, problems_max: usize) -> Facts {
+    let member_disks = context.cluster.consensus.member_disks();
+    let datacenters = Box::pin(datacenter::of_members(&context.cluster.consensus, datacenter));
+    let (status, disks, datacenters) =
+        tokio::join!(Box::pin(describe(context)), Box::pin(member_disks.reports()), datacenters);
+    Facts {
+        learners: Box::pin(silent_learners(&context.cluster.consensus, &status)).await,
+        status,
+        disks,
+        full_state: member_disks.full_state(),
+        certificates: Certificates::of(&context.cluster.certificates),
+        datacenter: datacenter.to_owned(),
+        datacenters,
+        now_ms: context.host.clock.wall().as_millis(),
+        problems_max,
+    }
+}
+
+/// Keeps `konsul_problems` current while the metrics of this node are read. Never returns.
+pub(crate) async fn count_problems(context: &Context) {
+    let metrics = &context.host.metrics.cluster.problems;
+    loop {
+        metrics.scraped().await;
+        match reasons_on_leader(context).await {
+            Ok(found) => metrics.show(&found),
+            Err(error) => {
+                tracing::debug!(?error, "the problems cannot be counted");
+                metrics.forget();
+            }
+        }
+        tokio::time::sleep(COUNT_PAUSE).await;
+    }
+}
+
+async fn reasons_on_leader(context: &Context) -> Result<Vec<Reason>, ApiError> {
+    let consensus = context.cluster.consensus.clone();
+    if consensus.leading_term().is_none() {
+        return Ok(Vec::new());
+    }
+    let facts = facts(context, &context.host.datacenter.name(), usize::MAX).await;
+    let workers = &context.reader.large.workers;
+    let read = move || consensus.state().view().and_then(|view| reasons(&view, &facts));
+    Ok(workers.run(&mut workers.turn(), read).await.ok_or_else(ApiError::stopping)??)
 }
 
 /// Returns the ids of the silent members that are meant to stay learners, as the leader reports them.

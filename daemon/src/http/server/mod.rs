@@ -125,7 +125,12 @@ pub async fn serve(
     shutdown: CancellationToken,
 ) {
     let server = Server::new(Backend::Node { waiting, context: SetOnce::new() }, &shutdown);
-    run(listeners, server, member, shutdown).await;
+    let counting = Box::pin(shutdown.run_until_cancelled(async {
+        if let Backend::Node { context, .. } = &server.backend {
+            pipeline::count_problems(context.wait().await).await;
+        }
+    }));
+    tokio::join!(run(listeners, server.clone(), member, shutdown.clone()), counting);
 }
 
 /// Serves the clients of a host without a server in the same way.

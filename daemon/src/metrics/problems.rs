@@ -1,0 +1,119 @@
+//! The number of problems for each reason. Counting them asks all members, so a scrape does not wait for it, but requests the next count.
+
+use super::{Gauge, metric};
+use konsul_api::number::to_u64;
+use konsul_api::problems::Reason;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
+use serde::Deserialize;
+use serde::de::value::{Error as ValueError, U32Deserializer};
+use std::sync::Arc;
+use tokio::sync::Notify;
+
+/// The problems of the cluster, while this node leads.
+#[derive(Debug, Clone)]
+pub struct ProblemMetrics {
+    counts: Family<[(&'static str, String); 2], Gauge>,
+    pub(super) scrapes: Arc<Notify>,
+}
+
+impl ProblemMetrics {
+    pub(super) fn new(registry: &mut Registry) -> ProblemMetrics {
+        let help = "Problems by reason, with their runbook, as the leader counted them after an earlier scrape; other nodes report 0";
+        let metrics = ProblemMetrics { counts: metric(registry, "problems", help), scrapes: Arc::default() };
+        metrics.show(&[]);
+        metrics
+    }
+
+    /// Waits until the metrics were read since the last call.
+    pub async fn scraped(&self) {
+        self.scrapes.notified().await;
+    }
+
+    /// Publishes a count. `found`: the reason of each problem.
+    pub fn show(&self, found: &[Reason]) {
+        for reason in reasons() {
+            let labels = [("reason", word(reason)), ("runbook", reason.runbook().to_owned())];
+            let count = found.iter().filter(|one| **one == reason).count();
+            // Most reasons never occur, and get no series. One always has it, so that "none" differs from "unknown".
+            if count > 0 || reason == Reason::MemberDown || self.counts.get(&labels).is_some() {
+                self.counts.get_or_create(&labels).set(to_u64(count));
+            }
+        }
+    }
+
+    /// Removes the series, because the problems are unknown.
+    pub fn forget(&self) {
+        self.counts.clear();
+    }
+}
+
+fn reasons() -> impl Iterator<Item = Reason> {
+    (0..u32::MAX).map_while(|number| Reason::deserialize(U32Deserializer::<ValueError>::new(number)).ok())
+}
+
+/// Returns the spelling in the API.
+fn word(reason: Reason) -> String {
+    serde_json::json!(reason).as_str().expect("a reason has no fields").to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The reasons that KonsulProblem leaves to other alerts.
+    const OWN_ALERTS: &[(Reason, &str)] = &[
+        (Reason::NoLeader, "KonsulNoLeader"),
+        (Reason::ToleranceReduced, "KonsulQuorumAtRisk"),
+        (Reason::SplitBrain, "KonsulClusterSplit"),
+        (Reason::StateFull, "KonsulReadOnly"),
+        (Reason::DiskFull, "KonsulReadOnly"),
+        // Exception: a service that still has a working instance raises no alert. A large fleet always has one, and its clients are served.
+        (Reason::ServiceFailing, "KonsulServicesFailing"),
+        (Reason::MemberDown, "KonsulNodeDown"),
+        (Reason::HostSilent, "KonsulAgentDown"),
+        (Reason::CertificateExpiring, "KonsulCertExpiring"),
+        (Reason::CaExpiring, "KonsulAuthorityExpiring"),
+        // Exception: a backup with a time in the future raises neither. KonsulClockSkew reports its cause.
+        (Reason::BackupOverdue, "KonsulBackupStale"),
+        (Reason::BackupOverdue, "KonsulBackupNever"),
+        (Reason::BackupUntested, "KonsulBackupUnverified"),
+        (Reason::BackupFailed, "KonsulBackupFailing"),
+        (Reason::BackupTestFailed, "KonsulBackupFailing"),
+    ];
+
+    /// Returns the text between `start` and `end` in the rule of an alert.
+    fn in_rule(alert: &str, start: &str, end: char) -> &'static str {
+        let mut rules = include_str!("../../../grafana/alerts/konsul.rules.yml").split("- alert: ");
+        let rule = rules.find(|rule| rule.lines().next() == Some(alert)).unwrap();
+        rule.split_once(start).unwrap().1.split_once(end).unwrap().0
+    }
+
+    #[test]
+    fn a_series_begins_with_its_first_problem_and_returns_to_zero() {
+        let metrics = ProblemMetrics::new(&mut Registry::default());
+        let value = |reason: Reason| {
+            let labels = [("reason", word(reason)), ("runbook", reason.runbook().to_owned())];
+            metrics.counts.get(&labels).map(|gauge| gauge.get())
+        };
+        assert_eq!([value(Reason::MemberDown), value(Reason::DiskFull)], [Some(0), None]);
+        metrics.show(&[Reason::DiskFull, Reason::DiskFull]);
+        assert_eq!(value(Reason::DiskFull), Some(2));
+        metrics.show(&[]);
+        assert_eq!(value(Reason::DiskFull), Some(0));
+    }
+
+    #[test]
+    fn each_problem_has_an_alert_with_the_same_runbook() {
+        let runbook = |alert: &str| in_rule(alert, "/runbooks/", '\n');
+        assert_eq!(runbook("KonsulProblem"), "{{ $labels.runbook }}");
+        let selector = in_rule("KonsulProblem", "konsul_problems{", '}');
+        for reason in reasons() {
+            let is_excluded = selector.split(['"', '|']).any(|excluded| excluded == word(reason));
+            assert_eq!(is_excluded, OWN_ALERTS.iter().any(|(own, _)| *own == reason), "{reason:?}");
+        }
+        for (reason, alert) in OWN_ALERTS {
+            assert_eq!(runbook(alert), reason.runbook(), "{alert}");
+        }
+    }
+}

@@ -1,0 +1,47 @@
+# Cases for the alerts that follow the problems which the leader counts.
+rule_files: [../konsul.rules.yml]
+evaluation_interval: 1m
+tests:
+  - name: problems without an alert of their own, and problems that no other metric shows
+    interval: 1m
+    input_series:
+      - { series: 'konsul_problems{cluster="c", node="n1", reason="two_voters", runbook="add-node.md"}', values: "0x5 1x40" }
+      - { series: 'konsul_problems{cluster="c", node="n2", reason="two_voters", runbook="add-node.md"}', values: "0x45" }
+      - { series: 'konsul_problems{cluster="c", node="n1", reason="split_brain", runbook="split-brain.md"}', values: "0x5 1x40" }
+      - { series: 'konsul_problems{cluster="c", node="n1", reason="member_down", runbook="node-down.md"}', values: "0x5 2x40" }
+      - { series: 'konsul_problems{cluster="c", node="n1", reason="backup_test_failed", runbook="backup-restore.md"}', values: "0x5 1x40" }
+    alert_rule_test:
+      - { eval_time: 8m, alertname: KonsulProblem, exp_alerts: [] }
+      - { eval_time: 5m, alertname: KonsulClusterSplit, exp_alerts: [] }
+      - eval_time: 12m
+        alertname: KonsulProblem
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c, reason: two_voters, runbook: add-node.md }
+            exp_annotations:
+              summary: "c has a problem: two_voters (1)"
+              description: "The web page and `sudo konsulctl doctor` name the hosts, the cause and the next step."
+              runbook_url: file:///usr/share/konsul/runbooks/add-node.md
+      - eval_time: 8m
+        alertname: KonsulClusterSplit
+        exp_alerts:
+          - exp_labels: { severity: critical, cluster: c }
+            exp_annotations:
+              summary: "Former members continue c separately"
+              description: "Both sides may accept writes since a recovery. Send all clients to one side."
+              runbook_url: file:///usr/share/konsul/runbooks/split-brain.md
+      - eval_time: 12m
+        alertname: KonsulNodeDown
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c }
+            exp_annotations:
+              summary: "c: 2 members do not answer Prometheus or the leader"
+              description: "The members are down, cut off, or not among the targets of Prometheus."
+              runbook_url: file:///usr/share/konsul/runbooks/node-down.md
+      - eval_time: 40m
+        alertname: KonsulBackupFailing
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c, kind: rehearsal }
+            exp_annotations:
+              summary: "A backup of c failed (rehearsal)"
+              description: "base: no archive was saved. rehearsal: the saved archive could not be restored as a test. The unit retries for an hour."
+              runbook_url: file:///usr/share/konsul/runbooks/backup-restore.md
