@@ -4,19 +4,24 @@ Several clusters may have the same name, so selectors also name the id. Series w
 cluster.
 """
 
-from panels import graph, query, row, stat, table, timeline, values
+from panels import GREY, graph, query, row, stat, table, values
 
 C = 'cluster="$cluster", cluster_id=~"$cluster_id|"'
 N = f'{C}, node=~"$node"'
+LEADER = f"konsul_raft_is_leader{{{C}}} == 1"
+# -1 for each server that is still a target of Prometheus, and does not respond.
+DOWN = f"-1 * group by (node) (instance:konsul_member:last{{{N}}} and on (job, instance) up == 0)"
+FIRING = f'{C}, alertname=~"Konsul.*", alertstate="firing"'
 ROLES = values({
-    "0": ("follower", "blue"),
-    "1": ("leader", "green"),
+    "-1": ("down", "red"),
+    "0": ("follower", "green"),
+    "1": ("leader", "dark-green"),
     "2": ("candidate", "red"),
-    "3": ("learner", "purple"),
+    "3": ("learner", "green"),
     "4": ("recovering", "orange"),
 })
 YES = values({"0": ("no", "red"), "1": ("yes", "green")})
-WRITES = values({"0": ("yes", "green"), "1": ("no: full", "red")})
+WRITES = values({"-1": ("down", "red"), "0": ("yes", "green"), "1": ("no: full", "red")})
 
 
 def quantile(q, metric, more="", by="node", select=N):
@@ -30,34 +35,58 @@ def rate(metric, by="node"):
     return f"sum by (cluster, {by}) (rate({metric}{{{N}}}[$__rate_interval]))"
 
 
+def of_leader(expr):
+    """The value on the leader, and none without a leader. Other nodes report 0, which would look like good news."""
+    return f"max by (cluster) (({expr}) and on (node) {LEADER})"
+
+
+def names(expr, label, evidence):
+    """The series of `expr`. Without any: 0 with the name "none" if `evidence` has a series, and otherwise -1 with the name "unknown"."""
+    return (f'{expr} or on () label_replace(0 * group({evidence}), "{label}", "none", "", "")'
+            f' or on () label_replace(vector(-1), "{label}", "unknown", "", "")')
+
+
 OVERVIEW = {
     "slug": "konsul-raft-overview",
     "title": "Konsul / Raft overview",
-    "description": "Is there a leader, how many nodes may fail, and what do clients see? Read from the top left.",
+    "description": "Does the cluster serve, what is wrong, and what do clients see? Read from the top left.",
     "panels": [
+        stat("Serves", "yes: a majority acknowledges a leader that has space and makes progress.",
+             of_leader(f"2 * (konsul_store_read_only{{{C}}} == 1) or 3 * sgn(konsul_raft_progress_wait_seconds{{{C}}} > 10) or {LEADER}")
+             + " or on () vector(0)",
+             mappings=values({"0": ("no leader", "red"), "1": ("yes", "green"), "2": ("read-only", "red"), "3": ("stalled", "red")}),
+             height=5, runbook="no-leader"),
+        stat("Failure tolerance", "Voters that can fail before writes stop. With 0, the next failure is an outage.",
+             of_leader(f"konsul_autopilot_failure_tolerance{{{C}}}"
+                       f" - (konsul_raft_voters{{{C}}} + konsul_autopilot_intended_tolerance{{{C}}} == bool 1)"),
+             steps=[(None, "red"), (1, "green")], mappings=values({"-1": ("0: one voter", "green")}), height=5, runbook="quorum-at-risk"),
+        stat("Behind", "How long the oldest log entry has waited on each server. A server without a leader cannot know that.",
+             f"-2 * group by (node) (konsul_raft_has_quorum{{{N}}} == 0)"
+             f" or max by (node) (konsul_raft_progress_wait_seconds{{{N}}}) or {DOWN}", "{{node}}", unit="s",
+             steps=[(None, "green"), (2.5, "orange"), (10, "red")], mappings=values({"-1": ("down", "red"), "-2": ("no leader", "red")}),
+             text="value_and_name", width=6, height=5, runbook="replication-lag"),
+        stat("Last verified backup", "Time since a backup was last restored as a test.",
+             f"time() - max by (cluster) (max_over_time(konsul_backup_last_verified_timestamp_seconds{{{C}}}[14d]))"
+             f" or -1 * group by (cluster) (konsul_build_info{{{C}}})", unit="s",
+             steps=[(None, "green"), (604800, "red")], mappings=values({"-1": ("never", "orange")}), height=5, runbook="backup-restore"),
+        stat("Firing alerts", "Critical alerts are red. unknown: this Prometheus has not loaded konsul.rules.yml.",
+             names(f'2 * group by (alertname) (ALERTS{{{FIRING}, severity="critical"}}) or group by (alertname) (ALERTS{{{FIRING}}})',
+                   "alertname", f"cluster:konsul_members_heard:count{{{C}}}"), "{{alertname}}",
+             steps=[(None, GREY), (0, "green"), (1, "orange"), (2, "red")], text="name", width=6, height=5),
         stat("Leaders", "Must be 1. With 0, writes fail. With 2 for longer than one scrape, one of them is cut off.",
              f"sum by (cluster) (konsul_raft_is_leader{{{C}}})", steps=[(None, "red"), (1, "green"), (2, "red")],
              runbook="no-leader"),
-        stat("Leading node", "Writes and default reads go through this node.", f"konsul_raft_is_leader{{{C}}} == 1", "{{node}}",
-             text="name"),
-        stat("Failure tolerance", "Voters that can fail before writes stop. With 0, the next failure is an outage.",
-             f"max by (cluster) (konsul_autopilot_failure_tolerance{{{C}}})", steps=[(None, "red"), (1, "green")],
+        stat("Every server healthy", "From autopilot on the leader.", of_leader(f"konsul_autopilot_healthy{{{C}}}"), mappings=YES,
              runbook="quorum-at-risk"),
-        stat("Missing tolerance", "Intended minus actual number of voters that can fail. Above 0, a voter needs attention.",
-             f"max by (cluster) (konsul_autopilot_intended_tolerance{{{C}}})"
-             f" - max by (cluster) (konsul_autopilot_failure_tolerance{{{C}}})",
-             steps=[(None, "green"), (1, "orange")], runbook="quorum-at-risk"),
-        stat("Every server healthy", "From autopilot on the leader.",
-             f"max by (cluster) (konsul_autopilot_healthy{{{C}}})", steps=[(None, "red"), (1, "green")], mappings=YES,
-             runbook="quorum-at-risk"),
+        stat("Roles", "A node that stays a candidate cannot reach a majority.",
+             " or ".join(f'{number} * group by (node) (konsul_raft_role{{{N}, role="{role}"}} == 1)'
+                         for number, role in enumerate(["follower", "leader", "candidate", "learner", "recovering"])) + f" or {DOWN}",
+             "{{node}}", mappings=ROLES, text="value_and_name", width=6, runbook="frequent-elections"),
         stat("Nodes heard", "Nodes that answer Prometheus.", f"count by (cluster) (konsul_build_info{{{C}}})", runbook="node-down"),
-        timeline("Roles", "A node that stays a candidate cannot reach a majority.", [
-            query(f'sum by (cluster, node) (1 * konsul_raft_role{{{N}, role="leader"}}'
-                  f' or on (cluster, node) 0 * konsul_raft_is_leader{{{N}}})'
-                  f' + on (cluster, node) sum by (cluster, node) (2 * konsul_raft_role{{{N}, role="candidate"}})'
-                  f' + on (cluster, node) sum by (cluster, node) (3 * konsul_raft_role{{{N}, role="learner"}})'
-                  f' + on (cluster, node) sum by (cluster, node) (4 * konsul_raft_role{{{N}, role="recovering"}})'),
-        ], mappings=ROLES, runbook="frequent-elections"),
+        stat("Problems", "They appear before their alerts fire. The web page has the details. unknown: no leader counts them.",
+             names(f"max by (reason) (konsul_problems{{{C}}} and on (node) {LEADER}) > 0", "reason",
+                   f"konsul_problems{{{C}}} and on (node) {LEADER}"), "{{reason}}",
+             steps=[(None, GREY), (0, "green"), (1, "orange")], text="name", width=6),
         table("Nodes", "One line for each node.", [
             ("Leads", "bool_yes_no", f"sum by (node) (konsul_raft_is_leader{{{N}}})"),
             ("Hears a majority", "bool_yes_no", f"sum by (node) (konsul_raft_has_quorum{{{N}}})"),
@@ -68,7 +97,11 @@ OVERVIEW = {
             ("Keys", "none", f"sum by (node) (konsul_kv_keys{{{N}}})"),
             ("Read-only", "bool_yes_no", f"sum by (node) (konsul_store_read_only{{{N}}})"),
             ("Started", "dateTimeFromNow", f"sum by (node) (1000 * process_start_time_seconds{{{N}}})"),
-        ]),
+        ], height=6),
+        graph("Leader over time", "The colour changes with the leader. In a gap, there was none.",
+              query(f"konsul_raft_is_leader{{{C}}}"), stack=True, runbook="frequent-elections"),
+        graph("Problems over time", "By reason, as the leader counted them.",
+              query(f"max by (reason) (konsul_problems{{{C}}} and on (node) {LEADER})", "{{reason}}"), stack=True),
         row("Requests of clients"),
         graph("Writes applied", "Applied commands by type.",
               query(rate("konsul_raft_apply_total", by="type"), "{{type}}"), unit="ops", stack=True),
@@ -114,8 +147,9 @@ OPERATIONS = {
               query(quantile(0.99, "konsul_raft_commit_latency_ms"), "{{node}} p99"), unit="ms", runbook="slow-disk"),
         graph("Free on the file system", "Below storage.free_reserve a node refuses new data.",
               query(f"konsul_store_free_bytes{{{N}}}"), unit="bytes", runbook="disk-full"),
-        timeline("Accepts writes", "no: the disk or the state is full. Deletes still work.", [query(f"konsul_store_read_only{{{N}}}")], mappings=WRITES,
-                 width=12, runbook="disk-full"),
+        stat("Accepts writes", "no: the disk or the state is full. Deletes still work.",
+             f"max by (node) (konsul_store_read_only{{{N}}}) or {DOWN}", "{{node}}", mappings=WRITES, text="value_and_name",
+             width=12, height=8, runbook="disk-full"),
         graph("Map of the state in use", "Share of storage.map_size. Shortly before 100 % the cluster refuses new data.",
               query(f"konsul_store_map_used_bytes{{{N}}} / konsul_store_map_bytes{{{N}}}"), unit="percentunit", high=1,
               steps=[(None, "green"), (0.8, "red")], runbook="disk-full"),
@@ -345,7 +379,7 @@ SERVICES = {
     "description": "Registered services, failing checks, locks and sessions, and DNS.",
     "panels": [
         stat("Services without a healthy instance", "Clients find nothing. konsulctl services shows which ones they are.",
-             f"max by (cluster) (konsul_catalog_failing_services{{{C}}})", steps=[(None, "green"), (1, "red")], width=6,
+             of_leader(f"konsul_catalog_failing_services{{{C}}}"), steps=[(None, "green"), (1, "red")], width=6,
              runbook="services-failing"),
         stat("Critical checks", "konsulctl checks --state critical shows them.",
              f'max by (cluster) (konsul_catalog_checks{{{C}, status="critical"}})', steps=[(None, "green"), (1, "orange")],
@@ -353,13 +387,13 @@ SERVICES = {
         stat("Hosts", "Members of the cluster, and hosts that clients registered.",
              f"max by (cluster) (konsul_catalog_nodes{{{C}}})", width=6),
         stat("Sessions", "At 250,000 no more can be created.", f"max by (cluster) (konsul_sessions{{{C}}})",
-             steps=[(None, "blue"), (200000, "red")], width=6, runbook="sessions-ending"),
+             steps=[(None, "green"), (200000, "red")], width=6, runbook="sessions-ending"),
         graph("Services and instances", "A rise without end: something registers instances under ever new ids.", [
             query(f"max by (cluster) (konsul_catalog_services{{{C}}})", "services"),
             query(f"max by (cluster) (konsul_catalog_instances{{{C}}})", "instances"),
         ]),
         graph("Checks", "By status.", query(f"max by (cluster, status) (konsul_catalog_checks{{{C}}})", "{{status}}"),
-              stack=True, runbook="services-failing"),
+              stack=True, colours=[("passing", "green"), ("warning", "orange"), ("critical", "red")], runbook="services-failing"),
         graph("Agents", "Hosts that use the cluster without being members. silent: their services are not found.", [
             query(f"max by (cluster) (konsul_agents{{{C}}})", "agents"),
             query(f"max by (cluster) (konsul_agents_silent{{{C}}})", "silent"),

@@ -1,7 +1,7 @@
 """What Grafana needs to show a query: the JSON of panels and dashboards.
 
 Written for schema version 36, which Grafana 9 reads as it is and later ones migrate by themselves. Only fields that
-exist in every version from 9 on are written.
+exist in every version from 9.5 on are written.
 """
 
 DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
@@ -9,6 +9,14 @@ DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
 RUNBOOKS = "/usr/share/konsul/runbooks"
 # The grid of Grafana has 24 columns.
 WIDTH = 24
+GREY = "#6e7079"
+# Without this mapping, a panel without data has the colour of its lowest step, which is often green.
+UNKNOWN = {"type": "special", "options": {"match": "null+nan", "result": {"text": "unknown", "color": GREY}}}
+# A series that is always zero stays in the result, because the graph would otherwise say "No data".
+NO_LEGEND_FOR_ZEROS = {
+    "matcher": {"id": "byValue", "options": {"reducer": "allIsZero", "op": "gte", "value": 0}},
+    "properties": [{"id": "custom.hideFrom", "value": {"legend": True, "tooltip": True, "viz": False}}],
+}
 
 
 def query(expr, legend="{{node}}", *, instant=False, table=False):
@@ -58,24 +66,25 @@ def _link(kind, title, **rest):
     return link | rest
 
 
-def stat(title, description, expr, legend="", *, unit="short", steps=((None, "blue"),), mappings=(), width=4, runbook=None,
-         text="auto"):
-    """One number, coloured by what it means."""
+def stat(title, description, expr, legend="", *, unit="short", steps=None, mappings=(), width=4, height=4, runbook=None, text="auto"):
+    """The present value of each series. With `steps` or `mappings` it is a state, and has a colour."""
     options = {
         "reduceOptions": _reduced(),
-        "orientation": "auto",
+        # Names are too long to stand side by side.
+        "orientation": "auto" if text == "auto" else "horizontal",
         "textMode": text,
-        "colorMode": "background",
+        "colorMode": "background" if steps or mappings else "none",
         "graphMode": "none",
         "justifyMode": "auto",
     }
-    defaults = {"unit": unit, "thresholds": thresholds(steps), "color": {"mode": "thresholds"}, "mappings": list(mappings)}
-    return _panel("stat", title, description, [query(expr, legend, instant=True)], width=width, height=4, options=options,
+    defaults = {"unit": unit, "thresholds": thresholds(steps or [(None, GREY)]), "color": {"mode": "thresholds"},
+                "mappings": [*mappings, UNKNOWN]}
+    return _panel("stat", title, description, [query(expr, legend, instant=True)], width=width, height=height, options=options,
                   defaults=defaults, runbook=runbook)
 
 
-def graph(title, description, queries, *, unit="short", steps=None, width=12, low=0, high=None, stack=False, runbook=None):
-    """Lines over time; `steps` are drawn as lines where they matter."""
+def graph(title, description, queries, *, unit="short", steps=None, width=12, low=0, high=None, stack=False, runbook=None, colours=()):
+    """Lines over time; `steps` are drawn as lines where they matter. `colours`: [(name of a series, colour)]."""
     custom = {
         "drawStyle": "line",
         "lineInterpolation": "linear",
@@ -87,32 +96,21 @@ def graph(title, description, queries, *, unit="short", steps=None, width=12, lo
         "stacking": {"mode": "normal" if stack else "none", "group": "A"},
         "thresholdsStyle": {"mode": "line" if steps else "off"},
     }
-    if unit == "percentunit" and high is None:
-        # Otherwise the axis of a series of zeros ends at 100, which is 10,000 %.
-        custom["axisSoftMax"] = 0.01
+    if high is None:
+        # Otherwise the axis of a series of zeros ends at 100, which may be 10,000 %.
+        custom["axisSoftMax"] = {"percentunit": 0.01, "s": 0.001}.get(unit, 1)
     options = {
         "legend": {"displayMode": "list", "placement": "bottom", "showLegend": True, "calcs": []},
         "tooltip": {"mode": "multi", "sort": "desc"},
     }
     defaults = {"unit": unit, "min": low, "max": high, "thresholds": thresholds(steps) if steps else None}
     queries = [queries] if isinstance(queries, dict) else queries
+    fixed = [
+        {"matcher": {"id": "byName", "options": name}, "properties": [{"id": "color", "value": {"mode": "fixed", "fixedColor": colour}}]}
+        for name, colour in colours
+    ]
     return _panel("timeseries", title, description, queries, width=width, height=8, options=options, defaults=defaults,
-                  custom=custom, runbook=runbook)
-
-
-def timeline(title, description, queries, *, mappings, width=24, runbook=None):
-    """Which state, when."""
-    options = {
-        "mergeValues": True,
-        "showValue": "never",
-        "alignValue": "left",
-        "rowHeight": 0.85,
-        "legend": {"displayMode": "list", "placement": "bottom", "showLegend": True, "calcs": []},
-        "tooltip": {"mode": "single", "sort": "none"},
-    }
-    defaults = {"mappings": list(mappings), "color": {"mode": "thresholds"}}
-    return _panel("state-timeline", title, description, queries, width=width, height=6, options=options,
-                  defaults=defaults, custom={"lineWidth": 0, "fillOpacity": 75}, runbook=runbook)
+                  custom=custom, overrides=[NO_LEGEND_FOR_ZEROS, *fixed], runbook=runbook)
 
 
 def table(title, description, columns, *, by="node", height=7, runbook=None):

@@ -28,7 +28,8 @@ for (const path of process.argv.slice(2)) {
   await page.addStyleTag({ content: text('.css') });
   await page.addScriptTag({ content: `window.page = ${await readFile(path, 'utf8')}` });
   await page.addScriptTag({ content: text('.js') });
-  await page.locator('main').screenshot({ path: path.replace(/json$/, 'png'), animations: 'disabled', timeout: 10_000 });
+  await page.locator('main').screenshot({ path: path.replace(/json$/, 'png'), animations: 'disabled', timeout: 120_000 });
+  await page.close();
 }
 await browser.close();
 process.exitCode = failed ? 1 : 0;

@@ -1,10 +1,10 @@
 // A page of a dashboard, drawn by Grafana's own components: what a stat, a graph and a table look like is theirs. Where panels
-// stand, and what frames them, is ours; timelines of states are not among the components.
+// stand, and what frames them, is ours.
 import { createRoot } from 'react-dom/client';
 
 // Required, not imported: as modules they take other packages for what those are not.
-const { FieldType, createTheme, getDisplayProcessor, getFieldDisplayName, toDataFrame } = require('@grafana/data');
-const { BigValue, BigValueColorMode, GlobalStyles, Table, ThemeContext, TimeSeries } = require('@grafana/ui');
+const { FieldType, createTheme, getDisplayProcessor, getDisplayValueAlignmentFactors } = require('@grafana/data');
+const { BigValue, GlobalStyles, Table, ThemeContext, TimeSeries, VizRepeater } = require('@grafana/ui');
 
 const WIDTH = 1500;
 const COLUMN = WIDTH / 24;
@@ -14,38 +14,24 @@ const HEAD = 30;
 
 const theme = createTheme({ colors: { mode: 'dark' } });
 
-// JSON has no number for "from the lowest on", which Grafana makes of null as it reads a dashboard.
-function fromLowest(config) {
-  const steps = config.thresholds?.steps.map((step) => ({ ...step, value: step.value ?? -Infinity }));
-  return steps ? { ...config, thresholds: { ...config.thresholds, steps } } : config;
-}
-
-function numbers(panel, name, values, index) {
-  const config = { ...fromLowest(panel.fieldConfig.defaults), displayNameFromDS: name };
-  const field = { name, type: FieldType.number, values, config, state: { seriesIndex: index } };
-  field.display = getDisplayProcessor({ field, theme });
-  return field;
-}
+const { fromLowest, frames, tiles } = require('../tests/display.cjs')(require('@grafana/data'));
 
 function Graph({ panel, series, range, width, height }) {
-  const frames = series.map(({ name, times, values }, index) => {
-    const time = { name: 'time', type: FieldType.time, values: times, config: {} };
-    return { ...toDataFrame({ refId: String(index), fields: [] }), fields: [time, numbers(panel, name, values, index)], length: times.length };
-  });
-  for (const frame of frames) {
-    frame.fields[1].state.displayName = getFieldDisplayName(frame.fields[1], frame, frames);
-  }
   const shown = { from: range[0], to: range[1], raw: { from: range[0], to: range[1] } };
   const timeRange = { ...shown, from: { valueOf: () => range[0] }, to: { valueOf: () => range[1] } };
-  return <TimeSeries frames={frames} timeRange={timeRange} timeZone="utc" width={width} height={height} legend={panel.options.legend} />;
+  const { legend } = panel.options;
+  return <TimeSeries frames={frames(panel, series)} timeRange={timeRange} timeZone="utc" width={width} height={height} legend={legend} />;
 }
 
 function Stat({ panel, series, width, height }) {
-  const { name, values } = series[0];
-  const field = numbers(panel, name, values, 0);
-  const value = field.display(values.at(-1));
-  const text = panel.options.textMode === 'name' ? { ...value, text: name, prefix: '', suffix: '' } : value;
-  return <BigValue value={text} colorMode={BigValueColorMode.Background} graphMode="none" theme={theme} width={width} height={height} />;
+  const { colorMode, graphMode, justifyMode, textMode, orientation } = panel.options;
+  const tile = ({ value, ...layout }) => (
+    <BigValue {...layout} {...{ colorMode, graphMode, justifyMode, theme }} value={value.display} textMode={textMode === 'auto' ? 'value' : textMode} />
+  );
+  return (
+    <VizRepeater getValues={() => tiles(panel, series)} getAlignmentFactors={getDisplayValueAlignmentFactors} renderValue={tile}
+      {...{ width, height, orientation }} source={series} itemSpacing={3} autoGrid />
+  );
 }
 
 function Rows({ panel, columns, width, height }) {
@@ -58,11 +44,7 @@ function Rows({ panel, columns, width, height }) {
   return <Table data={{ fields, length: columns[0].values.length }} width={width} height={height} />;
 }
 
-function Missing() {
-  return <p style={{ color: theme.colors.text.disabled }}>A timeline of states, which is not drawn here.</p>;
-}
-
-const KINDS = { timeseries: Graph, stat: Stat, table: Rows, 'state-timeline': Missing };
+const KINDS = { timeseries: Graph, stat: Stat, table: Rows };
 
 function Panel(drawn) {
   const { x, y, w, h } = drawn.panel.gridPos;

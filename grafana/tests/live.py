@@ -5,9 +5,14 @@ Every query of every panel has to be understood and to answer with numbers; ever
 to be on a panel; the alert for a cluster without a leader has to fire when there is none, to stay silent over a mere
 change of leader, and to end by itself. A second cluster has the same name, as clusters have that nobody named: each has its
 own alerts, and none has one because of the other.
+
+The first screen of the overview has to be green on a healthy cluster. In each of six faults, the right panels have to change their
+colour, as Grafana's library computes it, and the right alert has to be pending or to fire.
 """
 
 import argparse
+import contextlib
+import ctypes
 import json
 import math
 import os
@@ -27,6 +32,12 @@ PATIENCE_S = 90
 RULES = ROOT / "grafana/alerts/konsul.rules.yml"
 # The maximum number of series of one node.
 SERIES_MAX = 1500
+# The rows of Grafana's grid that a small screen shows.
+FIRST_SCREEN_ROWS = 16
+# Only root can give the nodes disks of their own, and stop one of their threads.
+IS_ROOT = os.geteuid() == 0
+PTRACE_DETACH, PTRACE_SEIZE, PTRACE_INTERRUPT = 17, 0x4206, 0x4207
+WAIT_FOR_THREADS = 0x40000000
 
 
 class Fault(Exception):
@@ -65,8 +76,8 @@ class Cluster:
             raise Fault(f"scripts/env {' '.join(command)}: {done.stdout}{done.stderr}")
         return done.stdout
 
-    def start(self):
-        self.env("start", first=("--bin", self.binaries, "--port-base", str(self.base), "--nodes", str(self.count)))
+    def start(self, *options):
+        self.env("start", first=("--bin", self.binaries, "--port-base", str(self.base), "--nodes", str(self.count), *options))
         self.nodes = {node["name"]: node for node in json.loads(self.env("json"))["nodes"]}
         self.id = json.loads(get(next(iter(self.nodes.values()))["http"] + "/v1/cluster/status"))["cluster_id"]
         return self
@@ -83,8 +94,34 @@ class Cluster:
         told = re.search(r"^Node +(\S+)", self.ctl("cluster", "leader").stdout, re.MULTILINE)
         return told and told[1]
 
+    def follower(self):
+        return max(self.nodes.keys() - {until("a node leads", self.leader)})
+
+    def must(self, *command, server=None):
+        """Repeats a command of konsulctl until it succeeds, and returns its output."""
+
+        def attempt():
+            done = self.ctl(*command, server=server)
+            if done.returncode != 0:
+                raise Fault(done.stderr)
+            return done
+
+        return until(f"konsulctl {' '.join(command[:2])}", attempt).stdout
+
+    def add_agent(self):
+        """Returns the name of a new agent."""
+        self.env("add")
+        agent = json.loads(self.env("json"))["nodes"][-1]
+        token = json.loads(self.must("--json", "cluster", "generate-token", "--role", "agent"))["token"]
+        self.must("cluster", "join", token, server=agent["http"])
+        self.must("nodes", agent["name"])
+        return agent["name"]
+
+    def pid(self, name):
+        return json.loads(self.env("json"))["nodes"][int(name[1]) - 1]["pid"]
+
     def kill(self, name):
-        os.kill(json.loads(self.env("json"))["nodes"][int(name[1]) - 1]["pid"], signal.SIGKILL)
+        os.kill(self.pid(name), signal.SIGKILL)
 
 
 class Prometheus:
@@ -144,6 +181,118 @@ def filled(expr, labels):
     return expr
 
 
+def named(legend, labels):
+    """A legend with its labels in place."""
+    return re.sub(r"{{(\w+)}}", lambda found: labels.get(found[1], ""), legend) or labels.get("node", "")
+
+
+def present(prometheus, panel, labels):
+    """The series of a panel at this time."""
+    target, = panel["targets"]
+    return [{"name": named(target["legendFormat"], series["metric"]), "times": [0], "values": [float(series["value"][1])]}
+            for series in prometheus.query(filled(target["expr"], labels))]
+
+
+class Overview:
+    """The panels with a colour on the first screen of the overview."""
+
+    def __init__(self, prometheus, cluster, labels):
+        self.prometheus, self.cluster, self.labels = prometheus, cluster, labels
+        page = json.loads((ROOT / "grafana/dashboards/konsul-raft-overview.json").read_text())
+        self.panels = [panel for panel in page["panels"] if panel.get("options", {}).get("colorMode") == "background"
+                       and panel["gridPos"]["y"] + panel["gridPos"]["h"] <= FIRST_SCREEN_ROWS]
+        line = ["node", ROOT / "grafana/tests/colours.cjs", "--serve"]
+        self.process = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+
+    def not_green(self):
+        """Returns "title: text" of each value that is not green."""
+        data = [{"panel": panel, "series": present(self.prometheus, panel, self.labels)} for panel in self.panels]
+        print(json.dumps(data), file=self.process.stdin, flush=True)
+        return json.loads(self.process.stdout.readline())
+
+    def wait(self, what, is_expected):
+        def look():
+            shown = self.not_green()
+            if not is_expected(shown):
+                time.sleep(0.5)
+                raise Fault(f"not green: {shown}")
+            return "; ".join(shown) or "all green"
+
+        print(f"{what}: {until(what, look)}")
+
+    def wait_recovered(self):
+        # Alerts about rates and trends outlast a fault.
+        self.wait("recovered", lambda shown: all(text.startswith("Firing alerts: Konsul") for text in shown))
+
+    def wait_fault(self, what, alert, *beginnings):
+        until(f"{what}: {alert} is pending or fires", lambda: self.prometheus.alert(alert, self.cluster) != "inactive")
+        self.wait(f"{what}, {alert}", lambda shown: all(any(text.startswith(one) for text in shown) for one in beginnings))
+
+    def end(self):
+        self.process.communicate()
+
+
+@contextlib.contextmanager
+def full_disk(directory):
+    filler = directory / "filler"
+    with filler.open("wb") as file:
+        space = os.statvfs(directory)
+        os.posix_fallocate(file.fileno(), 0, space.f_bavail * space.f_frsize - 2**20)
+    yield
+    filler.unlink()
+
+
+@contextlib.contextmanager
+def stopped_thread(pid, name):
+    task = next(task for task in pathlib.Path(f"/proc/{pid}/task").iterdir() if thread_file(task, "comm") == name)
+
+    def ptrace(request):
+        if ctypes.CDLL(None, use_errno=True).ptrace(request, int(task.name), None, None) != 0:
+            raise Fault(f"ptrace of the thread {name}: {os.strerror(ctypes.get_errno())}")
+
+    ptrace(PTRACE_SEIZE)
+    # A thread that works may hold a lock that the others need.
+    until(f"the thread {name} sleeps", lambda: "(sleeping)" in thread_file(task, "status"))
+    ptrace(PTRACE_INTERRUPT)
+    os.waitpid(int(task.name), WAIT_FOR_THREADS)
+    try:
+        yield
+    finally:
+        ptrace(PTRACE_DETACH)
+
+
+def thread_file(task, name):
+    """Returns an empty text if the thread has ended."""
+    try:
+        return (task / name).read_text().strip()
+    except (FileNotFoundError, ProcessLookupError):
+        return ""
+
+
+def try_server_faults(cluster, overview):
+    if not IS_ROOT:
+        print("SKIPPED a server without progress, and a full disk: needs root")
+        return
+    name = cluster.follower()
+    with stopped_thread(cluster.pid(name), "apply"):
+        cluster.must("kv", "put", "grafana/news", "waits", server=cluster.nodes[until("a node leads", cluster.leader)]["http"])
+        overview.wait_fault("a server without progress", "KonsulNoProgress", f"Behind: {name}", "Failure tolerance: 0",
+                            "Problems: no_progress")
+        until("KonsulProblem is pending", lambda: overview.prometheus.query('ALERTS{runbook="replication-lag.md"}'))
+    overview.wait_recovered()
+    with full_disk(cluster.dir / name):
+        overview.wait_fault("a full disk", "KonsulReadOnly", "Firing alerts: KonsulReadOnly", "Problems: disk_full")
+    overview.wait_recovered()
+
+
+def try_agent_and_backup(cluster, overview):
+    cluster.kill(cluster.add_agent())
+    overview.wait_fault("a dead agent", "KonsulAgentDown", "Problems: host_silent")
+    # The destination is below a file.
+    cluster.ctl("snapshot", "save", "--report", "--to", str(cluster.dir / "backup.kbs/directory"))
+    overview.wait_fault("a failed backup", "KonsulBackupFailing", "Problems: backup_failed")
+
+
 def has_numbers(result):
     return any(not math.isnan(float(series["value"][1])) for series in result)
 
@@ -201,13 +350,15 @@ def none_of(prometheus, *clusters):
                 raise Fault(f"{name} is {state} for {cluster.dir.name}")
 
 
-def try_alert(cluster, other, prometheus):
+def try_alert(cluster, other, prometheus, overview):
     """A change of leader is no alarm; no leader is one, until there is one again. Of two clusters, only for the one."""
     alert = "KonsulNoLeader"
     until(f"{alert} is inactive", lambda: prometheus.alert(alert, cluster) == "inactive")
     other.kill("n1")
+    # The alert of the other cluster needs this time anyway.
+    try_server_faults(cluster, overview)
     until(f"{alert} fires for the other cluster", lambda: prometheus.alert(alert, other) == "firing")
-    none_of(prometheus, cluster)
+    until("no alert for this cluster", lambda: none_of(prometheus, cluster) is None)
     print(f"all of the other cluster is gone: {alert} fires for it, and nothing for this one")
     first = cluster.leader()
     cluster.kill(first)
@@ -217,15 +368,18 @@ def try_alert(cluster, other, prometheus):
     if prometheus.alert(alert, cluster) == "firing":
         raise Fault(f"{alert} fires over a change of leader")
     print(f"kill -9 of the leader, {first}: {second} leads, {alert} does not fire")
+    overview.wait_fault("a dead server", "KonsulNodeDown", f"Behind: {first} down", "Failure tolerance: 0", "Problems: member_down")
     cluster.kill(second)
     began = time.monotonic()
     until(f"{alert} fires", lambda: prometheus.alert(alert, cluster) == "firing")
     print(f"kill -9 of {second} too: no leader, {alert} fires after {time.monotonic() - began:.0f} s")
+    overview.wait_fault("a lost majority", "KonsulQuorumLost", "Serves: no leader", f"Firing alerts: {alert}", "Problems: unknown")
     for stopped in (cluster, other):
         stopped.env("start")
     for started in (cluster, other):
         until(f"{alert} ends", lambda started=started: prometheus.alert(alert, started) == "inactive")
     print(f"all started again: {alert} has ended")
+    overview.wait_recovered()
 
 
 def snapshots(cluster, prometheus):
@@ -255,9 +409,6 @@ def busy(cluster, prometheus):
     # The first failure creates the series, and the second one increases them.
     for _ in range(2):
         snapshots(cluster, prometheus)
-    saved = cluster.ctl("snapshot", "save", "--verify", "--report", str(cluster.dir / "backup.kbs"))
-    if saved.returncode != 0:
-        raise Fault(f"no backup: {saved.stderr}")
     kept = cluster.ctl("snapshot", "follow", "--once", "--to", str(cluster.dir / "backups"))
     if kept.returncode != 0:
         raise Fault(f"the log is not kept: {kept.stderr}")
@@ -268,18 +419,26 @@ def busy(cluster, prometheus):
 def run(scratch, args):
     cluster, prometheus, load = Cluster(scratch, args.bin, args.port_base), None, None
     other = Cluster(scratch, args.bin, args.port_base + 10, name="other", nodes=1)
+    overview = None
     try:
-        targets = cluster.start().targets() + other.start().targets()
+        targets = cluster.start(*(("--disk", "256") if IS_ROOT else ())).targets() + other.start().targets()
         prometheus = Prometheus(scratch, args.port_base + 99, targets)
         until("all nodes are scraped", lambda: len(prometheus.query("konsul_build_info")) == len(targets))
         labels = prometheus.query(f'konsul_build_info{{cluster_id="{cluster.id}"}}')[0]["metric"]
         try_names(cluster, other, prometheus)
+        overview = Overview(prometheus, cluster, labels)
+        overview.wait("a new cluster", lambda shown: shown == ["Last verified backup: never"])
+        cluster.must("snapshot", "save", "--verify", "--report", str(cluster.dir / "backup.kbs"))
+        overview.wait("a healthy cluster", lambda shown: not shown)
         load = busy(cluster, prometheus)
         try_panels(prometheus, labels)
         try_coverage(cluster)
         os.killpg(load.pid, signal.SIGTERM)
-        try_alert(cluster, other, prometheus)
+        try_alert(cluster, other, prometheus, overview)
+        try_agent_and_backup(cluster, overview)
     finally:
+        if overview:
+            overview.end()
         if load:
             try:
                 os.killpg(load.pid, signal.SIGKILL)

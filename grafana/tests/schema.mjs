@@ -14,7 +14,6 @@ const VERSIONS = { "10.4.19": "schema104", "11.6.0": "schema116" };
 const PANELS = {
   stat: ["stat/panelcfg/x/StatPanelCfg", false],
   timeseries: ["timeseries/panelcfg/x/TimeSeriesPanelCfg", true],
-  "state-timeline": ["statetimeline/panelcfg/x/StateTimelinePanelCfg", true],
   table: ["table/panelcfg/x/TablePanelCfg", true],
 };
 // "required" in these types means "has a default": Grafana fills in what an older file lacks. These are newer than 9.

@@ -29,7 +29,7 @@ declare -A NEEDS=(
   [demo]=$STAGES
   [scripts]="$STAGES bats curl jq nft mkfs.ext4 python3 virtualenv age faketime"
   [ui]="$STAGES npm chromium"
-  [grafana]="$STAGES python3 npm prometheus promtool amtool"
+  [grafana]="$STAGES mkfs.ext4 python3 npm prometheus promtool amtool"
   [runbooks]="$STAGES python3 age curl jq"
   [clients]="ip python3 virtualenv npm curl prometheus"
   [agents]="$BUILDS ip nft"
@@ -130,14 +130,25 @@ step_ui() {
     $tests/node_modules/.bin/tsc --project daemon/ui &&
     in_own_network node --test $tests/page.test.mjs
 }
+# Runs the tests of the alerts with the installed promtool, and with version 3, whose ranges exclude their first instant.
+test_alert_rules() {
+  local newer
+  # shellcheck source=/dev/null
+  . scripts/lib/consul.bash && newer=$(debian_program "$PWD" forky promtool usr/bin/promtool) || return
+  # With its small heap, promtool would collect garbage very often.
+  GOGC=800 promtool test rules grafana/alerts/tests/*.yml || return
+  # The cases that span days are too slow to run twice.
+  GOGC=800 "$newer" test rules grafana/alerts/tests/{consensus,others,problems,services}.yml
+}
 step_grafana() {
   grafana/build --check &&
     promtool check rules --lint=all --lint-fatal grafana/alerts/*.yml &&
     promtool check config --syntax-only grafana/prometheus.example.yml &&
     amtool check-config grafana/alertmanager.example.yml &&
-    promtool test rules grafana/alerts/tests/*.yml &&
+    test_alert_rules &&
     npm --prefix grafana/tests ci --no-audit --no-fund --ignore-scripts &&
     node grafana/tests/schema.mjs grafana/dashboards/*.json &&
+    node grafana/tests/colours.cjs grafana/dashboards/*.json &&
     in_own_network grafana/tests/live.py
 }
 step_runbooks() { in_own_network runbooks/tests/run; }
