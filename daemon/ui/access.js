@@ -1,7 +1,7 @@
 /** Who the visitor is, and what the token allows. The page itself changes no permissions. */
 
 import { Refusal, ask, session } from './api.js';
-import { complain, complaint, facts, h, link, table, title } from './dom.js';
+import { command, complain, complaint, facts, h, link, table, title } from './dom.js';
 import { UNNAMED, allowed, may, signIn, signOut, tokenName, whoNow } from './sign_in.js';
 import { when } from './time.js';
 
@@ -25,13 +25,14 @@ export async function access(view) {
     view.show(
       title('Everybody who opens this page can change everything'),
       h('p', {}, 'Access control is off. Switch it on, on a host of the cluster:'),
-      h('pre', {}, 'sudo konsulctl acl enable'),
+      command('sudo konsulctl acl enable'),
       h('p.quiet.below', {}, 'To find out first what it would refuse, add --watch. That protects nothing yet.'),
     );
     return;
   }
   const mayRead = token && (await may('acl', 'read'));
-  const [heading, ...rest] = token ? await signedIn(token) : signInForm(view);
+  // The form is also needed if the node rejects its own default token.
+  const [heading, ...rest] = token ? await signedIn(token) : signInForm(view, await granted().catch(() => ''));
   view.show(
     heading,
     mode === 'watch' && h('div.box', {}, h('p', {}, 'Access control only watches: everybody can still change data.')),
@@ -41,20 +42,24 @@ export async function access(view) {
   );
 }
 
+/** Names the permissions that the node grants to the requests of this visitor. */
+async function granted() {
+  const answers = await allowed(PERMISSIONS.map(([, permission]) => permission));
+  return PERMISSIONS.flatMap(([text], at) => (answers[at] ? [text] : [])).join(', ');
+}
+
 /**
  * @param {Token} token
  * @returns {Promise<Child[]>}
  */
 async function signedIn(token) {
-  const answers = await allowed(PERMISSIONS.map(([, permission]) => permission));
-  const granted = PERMISSIONS.filter((_, at) => answers[at]).map(([text]) => text);
   const names = [...(token.Policies ?? []), ...(token.Roles ?? [])].map(({ Name }) => Name);
   const isNamed = token !== UNNAMED;
   return [
     title(isNamed ? `You are signed in as ${tokenName(token)}` : 'You are signed in'),
     !isNamed && h('p', {}, 'This node accepts your token. Its name and policies appear when there is a leader.'),
     facts(
-      ['Permissions', granted.join(', ') || 'limited to the keys, services and hosts in your policies'],
+      ['Permissions', (await granted()) || 'limited to the keys, services and hosts in your policies'],
       isNamed && ['Policies and roles', names.join(', ') || 'none'],
       isNamed && ['Expires', token.ExpirationTime ? when(Date.parse(token.ExpirationTime)) : 'never'],
       isNamed && ['Accessor ID', h('span.mono', {}, token.AccessorID)],
@@ -65,14 +70,15 @@ async function signedIn(token) {
 
 /**
  * @param {View} view
+ * @param {string} permissions those of a visitor without a token
  * @returns {Child[]}
  */
-function signInForm(view) {
+function signInForm(view, permissions) {
   if (!isSecureContext) {
     return [
       title('A token cannot be typed here'),
       h('p', {}, 'This connection is not encrypted, so others could read the token. This prints two safe ways:'),
-      h('pre', {}, 'konsulctl ui'),
+      command('konsulctl ui'),
     ];
   }
   const input = /** @type {HTMLInputElement} */ (
@@ -90,7 +96,12 @@ function signInForm(view) {
   const user = h('input', { name: 'user', autocomplete: 'username', value: 'konsul', hidden: true });
   return [
     title('Sign in'),
-    h('p', {}, 'Without a token you have the anonymous permissions.'),
+    h(
+      'p',
+      {},
+      'Without a token you have the permissions of this host’s default token, or the anonymous ones if it has none.',
+    ),
+    permissions && h('p', {}, h('strong', {}, `You may already ${permissions}.`)),
     h(
       'form',
       { onsubmit },
@@ -102,7 +113,7 @@ function signInForm(view) {
     ),
     h('h2', {}, 'No token?'),
     h('p', {}, 'An administrator creates one on a host of the cluster:'),
-    h('pre', {}, 'sudo konsulctl acl token create --policy app --description "team-shop"'),
+    command('sudo konsulctl acl token create --policy app --description "team-shop"'),
   ];
 }
 

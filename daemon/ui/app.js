@@ -5,13 +5,14 @@ import { Refusal, ask, probe, session } from './api.js';
 import { backups } from './backups.js';
 import { changes } from './changes.js';
 import { remove } from './delete.js';
-import { address, find, h, link, say, title, update } from './dom.js';
+import { find, h, link, say, title, update } from './dom.js';
 import { edit } from './edit.js';
 import { host } from './host.js';
 import { hosts } from './hosts.js';
 import { instance } from './instance.js';
 import { key } from './key.js';
 import { OUTAGE_PAUSE_MS } from './live.js';
+import { showMenu } from './menu.js';
 import { overview } from './overview.js';
 import { keysOf } from './prefix.js';
 import { service } from './service.js';
@@ -20,17 +21,6 @@ import { sessions } from './sessions.js';
 import { UNNAMED, may, renew, signOut, tokenName, who } from './sign_in.js';
 import { clock } from './time.js';
 import { tokens } from './tokens.js';
-
-/** @type {[view: string, name: string][]} */
-const MENU = [
-  ['', 'Overview'],
-  ['services', 'Services'],
-  ['hosts', 'Hosts'],
-  ['keys', 'Keys'],
-  ['sessions', 'Sessions'],
-  ['backups', 'Backups'],
-  ['access', 'Access'],
-];
 
 /** @type {Record<string, (view: View, name: string) => unknown>} */
 const VIEWS = {
@@ -79,10 +69,7 @@ function open() {
   current = new AbortController();
   const { signal } = current;
   const { view: own, name, query } = place();
-  const family = PARENTS[own] ?? own;
-  const item = (/** @type {[string, string]} */ [to, text]) =>
-    h('a', { href: to ? address(to) : '#/', 'aria-current': to === family && 'page' }, text);
-  update(find('nav'), MENU.map(item));
+  showMenu(PARENTS[own] ?? own);
 
   // The old view fades if the new one is slow.
   find('main').ariaBusy = 'true';

@@ -114,9 +114,9 @@ export const address = (view, name = '') => `#/${view}/${encodeURIComponent(name
 export const link = (view, name, ...text) => h('a', { href: address(view, name) }, ...(text.length ? text : [name]));
 
 /**
- * A state is always a word, never a colour alone.
+ * A state is always an icon and a word, never a colour alone.
  *
- * @param {'bad' | 'warn' | 'good'} kind
+ * @param {StateKind} kind
  * @param {string} word
  */
 export const state = (kind, word) => h(`span.state.${kind}`, {}, word);
@@ -142,14 +142,80 @@ export function writes(text, onclick, kind = '') {
   return made;
 }
 
+/** @param {string[] | null} names */
+export const tagList = (names) => (names ?? []).map((name, at) => [at > 0 && ' ', h('span.tag', {}, name)]);
+
+/**
+ * A button that copies a text. Browsers allow that only over HTTPS and on localhost.
+ *
+ * @param {string} text
+ */
+export function copyButton(text) {
+  const onclick = async (/** @type {Event} */ event) => {
+    const pressed = /** @type {HTMLElement} */ (event.target);
+    pressed.textContent = await navigator.clipboard.writeText(text).then(
+      () => 'Copied',
+      () => 'Not copied',
+    );
+    setTimeout(() => (pressed.textContent = 'Copy'), 2_000);
+  };
+  return isSecureContext && h('button', { type: 'button', 'aria-live': 'polite', onclick }, 'Copy');
+}
+
+/**
+ * A command for a terminal. A click selects all of it, and nothing else.
+ *
+ * @param {string} text
+ */
+export const command = (text) => h('div.command', {}, h('code', {}, text), copyButton(text));
+
+/** Puts web2 before web10. */
+const COLLATOR = new Intl.Collator('en', { numeric: true });
+
+/**
+ * The order that the visitor has chosen for a table. It is the parameter `sort` of the address: the title of a column,
+ * after a minus if it descends. A view sorts its items before it cuts a long list.
+ *
+ * @template T
+ * @param {View} view
+ * @param {() => unknown} draw
+ * @param {Record<string, (item: T) => string | number>} values by the title of a column; numbers are whole and not negative
+ */
+export function sorter(view, draw, values) {
+  const chosen = () => view.query.get('sort') ?? '';
+  return {
+    /** @param {T[]} items */
+    sorted(items) {
+      const column = chosen().replace(/^-/, '');
+      if (!Object.hasOwn(values, column)) return items;
+      const sign = column === chosen() ? 1 : -1;
+      const value = values[column];
+      return [...items].sort((a, b) => sign * COLLATOR.compare(String(value(a)), String(value(b))));
+    },
+    /** @type {Sorter['head']} */
+    head(tag, column) {
+      if (!Object.hasOwn(values, column)) return null;
+      const direction = chosen() === column ? 'ascending' : chosen() === `-${column}` && 'descending';
+      const choose = () => {
+        view.keep({ sort: direction === 'ascending' ? `-${column}` : direction ? '' : column });
+        draw();
+      };
+      return h(tag, { scope: 'col', 'aria-sort': direction }, button(column, choose));
+    },
+  };
+}
+
 /**
  * @param {string} about
  * @param {[title: string, classes?: string][]} columns
  * @param {{ key: string, cells: Child[] }[]} rows
+ * @param {Sorter} [sort]
  */
-export function table(about, columns, rows) {
+export function table(about, columns, rows, sort) {
   const kinds = columns.map(([, classes]) => (classes ? `.${classes}` : ''));
-  const heads = columns.map(([text], at) => h(`th${kinds[at]}`, { scope: 'col' }, text));
+  const heads = columns.map(
+    ([text], at) => sort?.head(`th${kinds[at]}`, text) ?? h(`th${kinds[at]}`, { scope: 'col' }, text),
+  );
   const body = rows.map(({ key, cells }) =>
     h('tr', { 'data-key': key }, ...cells.map((cell, at) => h(`td${kinds[at]}`, {}, cell))),
   );

@@ -1,7 +1,7 @@
-/** All hosts. Members of the cluster come first, with their role. */
+/** All hosts with their role and version. Those with a problem come first, then the servers. */
 
 import { read, session } from './api.js';
-import { h, link, plural, state, steady, table, title } from './dom.js';
+import { h, link, plural, searchField, sorter, state, steady, table, title } from './dom.js';
 import { live } from './live.js';
 import { allProblems } from './overview.js';
 import { may } from './sign_in.js';
@@ -12,7 +12,7 @@ import { may } from './sign_in.js';
  * @param {AbortSignal} signal
  */
 export async function members(signal) {
-  /** @type {Map<string, ClusterStatus['members'][0]>} */
+  /** @type {Map<string, Member>} */
   const found = new Map();
   if (!(await may('operator', 'read'))) return { found, failure_tolerance: 0 };
   const status = /** @type {ClusterStatus} */ ((await read('cluster/status', signal)).data);
@@ -46,9 +46,89 @@ export function checkTable(checks) {
 /** @param {Problem} problem */
 const isDown = ({ reason }) => reason === 'member_down';
 
+/** @typedef {HostRow & { role: string }} Host Its `status` follows from the problems. */
+
+const STATUSES = ['critical', 'warning', 'unknown', 'passing'];
+/** A request for the versions of the servers reaches each of them, so it is not repeated for each change. */
+const VERSIONS_INTERVAL_MS = 10_000;
+
+/** @type {[string, string?][]} */
+const COLUMNS = [
+  ['State', 'narrow'],
+  ['Host'],
+  ['Address', 'wide'],
+  ['Role', 'wide'],
+  ['Version', 'wide'],
+  ['Services', 'number'],
+];
+
+/** @param {Host} host */
+const hasProblem = ({ status }) => status === 'critical' || status === 'warning';
+
+/** @param {Host[]} all */
+function answer(all) {
+  const failing = all.filter(hasProblem).length;
+  if (failing) return `${failing} of ${plural(all.length, 'host')} ${failing === 1 ? 'has' : 'have'} a problem`;
+  if (session.outage) return 'The health of hosts is unknown';
+  return all.length === 1 ? 'The only host works' : `All ${plural(all.length, 'host')} work`;
+}
+
+/** @param {Host} host */
+function row({ name, status, address, role, version, services }) {
+  const word = status === 'unknown' ? state('unknown', 'Unknown') : condition(status);
+  const summary = h('span.said.phone', {}, [role, version].filter(Boolean).join(' '));
+  return { key: name, cells: [word, [link('hosts', name), summary], address, role, version, String(services)] };
+}
+
 /** @param {View} view */
 export function hosts(view) {
-  const order = steady((/** @type {HostRow} */ host) => host.name);
+  const order = steady((/** @type {Host} */ host) => host.name);
+  const search = searchField(view, 'Find by name, address, role or version', draw);
+  const sort = sorter(view, draw, {
+    State: (/** @type {Host} */ host) => STATUSES.indexOf(host.status),
+    Host: (host) => host.name,
+    Address: (host) => host.address,
+    Role: (host) => host.role,
+    Version: (host) => host.version ?? '',
+    Services: (host) => host.services,
+  });
+  /** @type {Host[]} */
+  let all = [];
+  /** @type {{ name: string, version: string | null }[]} */
+  let servers = [];
+  let versionsAsked = 0;
+
+  function draw() {
+    if (all.length === 0) {
+      const advice = h('p', {}, link('access', '', 'Sign in'), ' with a token that may read hosts.');
+      return view.show(title('You may not see any host'), advice);
+    }
+    const fits = search.matcher();
+    const version = (/** @type {Host} */ host) =>
+      servers.find(({ name }) => name === host.name)?.version ??
+      host.version ??
+      (host.kind === 'server' ? 'unknown' : '');
+    const found = all
+      .map((host) => ({ ...host, version: version(host) }))
+      .filter((host) => [host.name, host.address, host.role, host.version].some(fits));
+    view.show(
+      title(answer(all)),
+      search.field,
+      search.typed() && h('p.quiet', { role: 'status' }, `${found.length} of ${plural(all.length, 'host')}`),
+      found.length > 0 && table('Hosts', COLUMNS, sort.sorted(found).map(row), sort),
+    );
+  }
+
+  /** The list does not wait for this, because a silent server delays it. */
+  async function readVersions() {
+    versionsAsked = Date.now();
+    servers = await read('cluster/upgrade', view.signal).then(
+      ({ data }) => data.members,
+      () => [],
+    );
+    draw();
+  }
+
   live(
     view,
     () => 'cluster/nodes',
@@ -57,32 +137,15 @@ export function hosts(view) {
       const ofHosts = problems.filter(({ kind }) => kind !== 'service');
       // The worst problem of a host comes first.
       const bad = new Map(ofHosts.reverse().map((it) => [it.name, isDown(it) ? 'critical' : it.severity]));
-      const rank = (/** @type {HostRow} */ host) => (bad.has(host.name) ? 0 : found.has(host.name) ? 1 : 2);
-      const rows = order([...data].sort((a, b) => rank(a) - rank(b)));
-      const failing = data.filter((host) => bad.has(host.name)).length;
-      const works = data.length === 1 ? 'The only host works' : `All ${plural(data.length, 'host')} work`;
-      const all = session.outage ? 'The health of hosts is unknown' : works;
-      const some = `${failing} of ${plural(data.length, 'host')} ${failing === 1 ? 'has' : 'have'} a problem`;
-      const shown = rows.map((host) => ({
-        key: host.name,
-        cells: [
-          session.outage && !bad.has(host.name) ? state('warn', 'Unknown') : condition(bad.get(host.name) ?? 'passing'),
-          link('hosts', host.name),
-          host.address,
-          found.get(host.name)?.role ?? '',
-          String(host.services),
-        ],
+      const described = data.map((host) => ({
+        ...host,
+        status: bad.get(host.name) ?? (session.outage ? 'unknown' : 'passing'),
+        role: [host.kind, !session.outage && found.get(host.name)?.role].filter(Boolean).join(', '),
       }));
-      view.show(
-        title(data.length === 0 ? 'You may not see any host' : failing ? some : all),
-        data.length === 0 && h('p', {}, link('access', '', 'Sign in'), ' with a token that may read hosts.'),
-        shown.length > 0 &&
-          table(
-            'Hosts',
-            [['State', 'narrow'], ['Host'], ['Address', 'wide'], ['Role', 'wide'], ['Services', 'number']],
-            shown,
-          ),
-      );
+      const rank = (/** @type {Host} */ host) => (hasProblem(host) ? 0 : found.has(host.name) ? 1 : 2);
+      all = order(described.sort((a, b) => rank(a) - rank(b)));
+      draw();
+      if (found.size && Date.now() - versionsAsked >= VERSIONS_INTERVAL_MS) readVersions();
     },
   );
 }

@@ -1,7 +1,7 @@
 /** One instance of a service: its address, tags and metadata, and all checks that decide whether clients get it. */
 
 import { keyPath } from './api.js';
-import { address, facts, h, link, state, title } from './dom.js';
+import { address, facts, h, link, state, tagList, title } from './dom.js';
 import { checkTable } from './hosts.js';
 import { live } from './live.js';
 
@@ -52,7 +52,7 @@ export function instance(view, service) {
         facts(
           ['State', usage(found)],
           ['Address', endpoint(found)],
-          ['Tags', Service.Tags?.join(', ') || 'none'],
+          ['Tags', Service.Tags?.length ? tagList(Service.Tags) : 'none'],
           ['Metadata', pairs(Service.Meta)],
           ['Host', link('hosts', Node.Node)],
           ['Host metadata', pairs(Node.Meta)],

@@ -1,22 +1,48 @@
 /** The first view: what fails now, how the cluster is, and which keys changed last. */
 
 import { Refusal, ask, read, session } from './api.js';
-import { h, link, plural, state, steady, table, title } from './dom.js';
+import { command, h, link, plural, state, steady, table, title } from './dom.js';
 import { live, pause } from './live.js';
+import { picture } from './servers.js';
 import { clock, when } from './time.js';
 import { by } from './value.js';
 
 const DAY_MS = 86_400_000;
+/** New problems wait at most this long for the picture of the servers. */
+const STATUS_WAIT_MS = 1_000;
 
 /** @param {View} view */
 export function overview(view) {
   const order = steady((/** @type {Problem} */ problem) => problem.id);
-  const draw = (/** @type {Problems} */ data) => view.show(...shown(data, order(data.problems)));
+  /** @type {(() => Child) | null} Makes new elements each time, because drawing consumes them. */
+  let servers = null;
+  const draw = async (/** @type {Problems} */ data) => {
+    const show = () => view.show(...shown(data, order(data.problems), servers?.()));
+    const timer = setTimeout(show, STATUS_WAIT_MS);
+    servers = data.cluster.id ? await readServers(data, view.signal) : null;
+    clearTimeout(timer);
+    show();
+  };
   live(
     view,
     () => 'cluster/problems',
     draw,
     (error) => withoutCluster(view, error),
+  );
+}
+
+/**
+ * @param {Problems} data
+ * @param {AbortSignal} signal
+ */
+function readServers({ count, problems }, signal) {
+  // A list that was cut may lack the problem of a server.
+  const all = count > problems.length ? allProblems(signal) : problems;
+  return Promise.all([read('cluster/status', signal), all]).then(
+    ([status, found]) =>
+      () =>
+        picture(status.data, found),
+    () => () => h('p.quiet.below', {}, 'The status of the servers is unknown.'),
   );
 }
 
@@ -39,9 +65,9 @@ async function withoutCluster(view, error) {
     view.show(
       title('This host is in no cluster yet'),
       h('p', {}, 'Create a cluster, in a terminal on this host:'),
-      h('pre', {}, 'sudo konsulctl cluster init'),
+      command('sudo konsulctl cluster init'),
       h('p.below', {}, 'Or join one, with a token from a host that is in it:'),
-      h('pre', {}, 'sudo konsulctl cluster join -'),
+      command('sudo konsulctl cluster join -'),
       h('p.quiet.below', {}, status.node.waiting && `Now: ${status.node.waiting}. `, 'This page continues by itself.'),
     );
     await pause(2_000, view.signal);
@@ -51,9 +77,10 @@ async function withoutCluster(view, error) {
 /**
  * @param {Problems} data
  * @param {Problem[]} problems
+ * @param {Child} servers
  * @returns {Child[]}
  */
-function shown({ headline, count, planned = [], hidden = [], unknown = [], cluster, changes }, problems) {
+function shown({ headline, count, planned = [], hidden = [], unknown = [], cluster, changes }, problems, servers) {
   const { outage } = session;
   const heading = outage ? `Failed at ${clock(outage.since)}` : 'Fails now';
   // A dead host is one row. It names what fails with it.
@@ -66,11 +93,17 @@ function shown({ headline, count, planned = [], hidden = [], unknown = [], clust
   const nodes = link('hosts', '', `${cluster.working} of ${cluster.members} nodes`);
   const reserve = `, and ${['none', 'one'][cluster.may_fail] ?? cluster.may_fail} may fail. `;
   const majority = '. Writes need a majority of the voters. ';
-  return [
+  const isBad = isLeaderless || problems.some(({ severity }) => severity === 'critical');
+  const kind = isBad ? 'bad' : count ? 'warn' : hidden.length || unknown.length ? 'unknown' : 'good';
+  const verdict = [
     title(isUntold ? 'This node reaches no leader, so writes fail' : (headline ?? shortened(count))),
     h('p', {}, nodes, cluster.working === 1 ? ' works' : ' work', isLeaderless ? majority : reserve, backup(cluster)),
-    isUntold && h('p', {}, nextStep('start the nodes that are down', 'no-leader.md')),
+    isUntold && nextStep('start the nodes that are down', '', 'no-leader.md'),
     unknown.map((sentence) => h('p', {}, `${capital(sentence)}.`)),
+  ];
+  return [
+    h(`div.verdict.${kind}`, {}, verdict),
+    servers,
     causes.length > 0 && h('h2', {}, heading),
     causes.length > 0 && problemTable(heading, causes),
     count > problems.length && h('p.quiet.below', {}, `The worst ${causes.length} of ${count - explained} problems.`),
@@ -119,19 +152,18 @@ function backup({ id, last_backup, last_backup_test }) {
 }
 
 /**
- * @param {Child} step
+ * @param {string} advice
+ * @param {string} [line] the command
  * @param {string} [runbook] its file name
  */
-const nextStep = (step, runbook) => [
-  h('span.next', {}, 'Next step: ', step),
-  runbook && h('span.said', {}, 'See ', h('code', {}, `/usr/share/konsul/runbooks/${runbook}`)),
-];
-
-/** @param {NonNullable<Problem['step']>} step */
-function withCommand({ advice, host, command }) {
-  const words = [host && `on ${host}`, advice].filter(Boolean).join(', ');
-  return [words && `${words}: `, h('code', {}, command)];
-}
+const nextStep = (advice, line, runbook) =>
+  h(
+    'div.next',
+    {},
+    h('span', {}, 'Next step: ', advice, advice && line && ': '),
+    line && command(line),
+    runbook && h('a', { href: `runbooks/${encodeURIComponent(runbook)}` }, 'Runbook'),
+  );
 
 /**
  * @param {string} about
@@ -154,12 +186,13 @@ function row({ id, kind, severity, name, title = '', text, output, cause = outpu
   const word = kind === 'maintenance' ? 'Maintenance' : isBad ? (kind === 'service' ? 'Down' : 'Failed') : 'Warning';
   const view = { service: 'services', host: 'hosts', member: 'hosts', backup: 'backups' }[/** @type {string} */ (kind)];
   const what = title || text;
-  const todo = step ? withCommand(step) : next;
+  const advice = step ? [step.host && `on ${step.host}`, step.advice].filter(Boolean).join(', ') : (next ?? '');
+  const todo = (step || next) && nextStep(advice, step?.command, runbook);
   return {
     key: id,
     cells: [
       state(isBad ? 'bad' : 'warn', word),
-      [view ? link(view, name, what) : what, cause && h('span.said', {}, cause), todo && nextStep(todo, runbook)],
+      [view ? link(view, name, what) : what, cause && h('span.said', {}, cause), todo],
       since ? when(since) : null,
     ],
   };

@@ -1,7 +1,7 @@
 /** One level of the tree of keys, and the search for keys below it. */
 
 import { keyPath, read } from './api.js';
-import { address, button, crumbs, h, link, plural, searchField, table, title, unseen } from './dom.js';
+import { address, button, crumbs, h, link, plural, searchField, sorter, table, title, unseen } from './dom.js';
 import { live } from './live.js';
 import { may } from './sign_in.js';
 import { when } from './time.js';
@@ -16,6 +16,10 @@ const PAGE_ROWS = 200;
 export function keysOf(view, prefix) {
   const after = view.query.get('after') ?? '';
   const search = searchField(view, 'Find by part of the name', draw);
+  const sort = sorter(view, draw, {
+    Name: (/** @type {Entry} */ { key }) => key,
+    Changed: ({ time }) => time ?? 0,
+  });
   /** @type {Level} */
   let level = { entries: [], next: null };
   let mayWrite = false;
@@ -44,11 +48,14 @@ export function keysOf(view, prefix) {
   }
 
   function listed() {
-    const { entries, next } = level;
+    const { next } = level;
+    // The order of one page would say nothing about the whole prefix.
+    const ofWhole = after || next ? undefined : sort;
+    const entries = ofWhole?.sorted(level.entries) ?? level.entries;
     // Consul's page marks a prefix by a key with its name.
     const rows = entries.filter((entry) => entry.is_folder || entry.key !== prefix).map((entry) => row(entry, prefix));
     return [
-      rows.length > 0 && table(`Keys in ${prefix || 'the top level'}`, COLUMNS, rows),
+      rows.length > 0 && table(`Keys in ${prefix || 'the top level'}`, COLUMNS, rows, ofWhole),
       h(
         'div.actions',
         {},

@@ -1,7 +1,7 @@
 /** One service: which instances clients get, and why they do not get the others. */
 
 import { ask, keyPath } from './api.js';
-import { button, h, link, plural, say, steady, table, title, writes } from './dom.js';
+import { button, h, link, plural, say, sorter, steady, table, tagList, title, writes } from './dom.js';
 import { endpoint, instanceAddress, isLeftOut, usage } from './instance.js';
 import { live } from './live.js';
 import { may } from './sign_in.js';
@@ -23,6 +23,7 @@ const reason = ({ CheckID, Name, Status, Notes, Output }) =>
  */
 export function service(view, name) {
   const order = steady(idOf);
+  const sort = sorter(view, draw, { Instance: idOf, State: (instance) => Number(!isLeftOut(instance)) });
   /** The instance whose removal has to be confirmed. */
   let asked = '';
   /** @type {Instance[]} */
@@ -65,16 +66,16 @@ export function service(view, name) {
     const failing = Checks.filter((check) => check.Status !== 'passing');
     const passing = Checks.length - failing.length;
     const rest = passing ? `${plural(passing, 'check')} ${passing === 1 ? 'passes' : 'pass'}` : 'No check passes';
-    const tags = Service.Tags?.length ? `. Tags: ${Service.Tags.join(', ')}` : '';
     return {
       key: idOf(instance),
       cells: [
         usage(instance),
         [
           h('a', { href: instanceAddress(instance) }, `${Service.ID} on ${Node.Node}`),
-          ` ${endpoint(instance)}`,
+          ` ${endpoint(instance)} `,
+          tagList(Service.Tags),
           ...failing.map(reason),
-          h('span.said', {}, Checks.length ? rest : 'It has no check', tags),
+          h('span.said', {}, Checks.length ? rest : 'It has no check'),
           isOut && mayRemove && removal(instance),
         ],
       ],
@@ -97,9 +98,14 @@ export function service(view, name) {
       path,
       title(name),
       h('p', {}, `Clients find ${inUse} of ${plural(instances.length, 'instance')}. `, dns, port),
-      table('Instances', [['State', 'narrow'], ['Instance']], instances.slice(0, ROWS_MAX).map(row)),
+      table('Instances', [['State', 'narrow'], ['Instance']], sort.sorted(instances).slice(0, ROWS_MAX).map(row), sort),
       instances.length > ROWS_MAX &&
-        h('p.quiet.below', {}, `These are ${ROWS_MAX} of them. Those that are left out come first.`),
+        h(
+          'p.quiet.below',
+          {},
+          `These are ${ROWS_MAX} of them.`,
+          !view.query.has('sort') && ' Those that are left out come first.',
+        ),
     );
   }
 

@@ -1,14 +1,14 @@
 /** All services with the number of their healthy instances, those with a problem first. */
 
 import { session } from './api.js';
-import { button, h, link, plural, searchField, state, steady, table, title, unseen } from './dom.js';
+import { button, h, link, plural, searchField, sorter, state, steady, table, tagList, title, unseen } from './dom.js';
 import { live } from './live.js';
 import { clock } from './time.js';
 
 /** Browsers draw this many rows at once without a delay. */
 const ROWS_MAX = 500;
 
-/** @type {[kind: 'bad' | 'warn' | 'good', word: string][]} By rank. */
+/** @type {[kind: StateKind, word: string][]} By rank. */
 const STATES = [
   ['bad', 'Down'],
   ['warn', 'Degraded'],
@@ -27,12 +27,17 @@ const rank = ({ passing, warning, critical }) => (critical ? (passing + warning 
 export function services(view) {
   const order = steady((/** @type {ServiceRow} */ service) => service.name);
   const search = searchField(view, 'Find by name or tag', draw);
+  const sort = sorter(view, draw, {
+    State: rank,
+    Service: ({ name }) => name,
+    Healthy: ({ passing, warning }) => passing + warning,
+  });
   /** @type {ServiceRow[]} */
   let rows = [];
 
   function draw() {
     const fits = search.matcher();
-    const found = rows.filter(({ name, tags }) => fits(name) || tags.some(fits));
+    const found = sort.sorted(rows.filter(({ name, tags }) => fits(name) || tags.some(fits)));
     const shown = view.query.has('all') ? found : found.slice(0, ROWS_MAX);
     const showAll = () => {
       view.keep({ all: 'yes' });
@@ -43,7 +48,7 @@ export function services(view) {
       rows.length === 0 && h('p', {}, 'Register one: ', h('code', {}, 'konsulctl services register')),
       rows.length > 0 && search.field,
       search.typed() && h('p.quiet', { role: 'status' }, `${found.length} of ${plural(rows.length, 'service')}`),
-      shown.length > 0 && table('Services', COLUMNS, shown.map(row)),
+      shown.length > 0 && table('Services', COLUMNS, shown.map(row), sort),
       found.length > shown.length && h('p.below', {}, button(`Show all ${found.length}`, showAll)),
     );
   }
@@ -79,9 +84,9 @@ function answer(rows) {
 function row(service) {
   const { name, passing, warning, critical, tags } = service;
   const healthy = [passing + warning, passing + warning + critical].map((count) => count.toLocaleString('en'));
-  const word = session.outage ? state('warn', 'Unknown') : state(...STATES[rank(service)]);
+  const word = session.outage ? state('unknown', 'Unknown') : state(...STATES[rank(service)]);
   return {
     key: name,
-    cells: [word, link('services', name), healthy.join(' of '), tags.join(', ')],
+    cells: [word, link('services', name), healthy.join(' of '), tagList(tags)],
   };
 }

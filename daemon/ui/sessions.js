@@ -1,7 +1,7 @@
 /** Sessions with their locks. Ending one frees a lock whose holder hangs. */
 
 import { ask } from './api.js';
-import { button, h, link, plural, say, steady, table, title, writes } from './dom.js';
+import { button, h, link, plural, say, steady, sorter, table, title, writes } from './dom.js';
 import { live } from './live.js';
 import { allowed } from './sign_in.js';
 import { duration } from './time.js';
@@ -103,14 +103,18 @@ export function sessions(view, only) {
     };
   }
 
+  const sort = sorter(view, draw, { Session: nameOf, Locks: ({ locks }) => locks.length });
+
   function draw() {
+    const ofWhole = after || next ? undefined : sort;
     const holders = rows.filter(({ locks }) => locks.length).length;
     const count = `${plural(rows.length, 'session')}${next || after ? ' on this page' : ''}, ${holders} with locks`;
     const one = rows.length ? `Session ${only}` : 'This session has ended';
     view.show(
       only && h('p.path', {}, link('sessions', '', 'Sessions')),
       title(only ? one : rows.length || after ? count : 'There are no sessions'),
-      rows.length > 0 && table('Sessions', [['Session'], ['Locks', 'full']], rows.map(row)),
+      rows.length > 0 &&
+        table('Sessions', [['Session'], ['Locks', 'full']], (ofWhole?.sorted(rows) ?? rows).map(row), ofWhole),
       !only && rows.length === 0 && h('p', {}, 'An application creates a session to hold locks on keys.'),
       h(
         'div.actions',

@@ -5,7 +5,7 @@
 
 import { access } from './access.js';
 import { ask, probe, session } from './api.js';
-import { h, link, plural, searchField, table, title } from './dom.js';
+import { h, link, plural, searchField, sorter, table, title } from './dom.js';
 import { tokenName, who } from './sign_in.js';
 import { when } from './time.js';
 
@@ -51,6 +51,7 @@ function list(view, path, all, roles, policies) {
     key: Name,
     cells: [link('tokens', Name), Description],
   }));
+  const sort = sorter(view, draw, { Token: tokenName });
   function draw() {
     const fits = search.matcher();
     const found = all.filter(({ Description, AccessorID, Policies = [], Roles = [] }) =>
@@ -61,7 +62,7 @@ function list(view, path, all, roles, policies) {
       title(`${plural(all.length, 'token')}, ${policies.length} ${policies.length === 1 ? 'policy' : 'policies'}`),
       h('p.quiet', {}, 'Secrets are never shown. To change permissions, use ', h('code', {}, 'konsulctl acl'), '.'),
       search.field,
-      tokenTable(found),
+      tokenTable(sort.sorted(found), sort),
       roles.length > 0 && [h('h2', {}, 'Roles'), table('Roles', [['Role'], ['Permissions from']], ofRoles)],
       h('h2', {}, 'Policies'),
       table('Policies', [['Policy'], ['Description', 'full']], ofPolicies),
@@ -89,8 +90,11 @@ function policy({ Name, Description, Rules, Datacenters }, all, roles) {
   ];
 }
 
-/** @param {Token[]} found */
-function tokenTable(found) {
+/**
+ * @param {Token[]} found
+ * @param {Sorter} [sort]
+ */
+function tokenTable(found, sort) {
   if (found.length === 0) return h('p.quiet', {}, 'No such token exists.');
   const row = (/** @type {Token} */ token) => {
     const { AccessorID, ExpirationTime } = token;
@@ -98,7 +102,7 @@ function tokenTable(found) {
     return { key: AccessorID, cells: [[tokenName(token), h('span.said', {}, AccessorID), expiry], grants(token)] };
   };
   return [
-    table('Tokens', [['Token'], ['Permissions from', 'full']], found.slice(0, ROWS_MAX).map(row)),
+    table('Tokens', [['Token'], ['Permissions from', 'full']], found.slice(0, ROWS_MAX).map(row), sort),
     found.length > ROWS_MAX && h('p.quiet.below', {}, `These are the first ${ROWS_MAX} of ${found.length} tokens.`),
   ];
 }

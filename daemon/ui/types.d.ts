@@ -17,6 +17,13 @@ interface View {
   fail(error: unknown): void;
 }
 
+type StateKind = 'bad' | 'warn' | 'good' | 'unknown';
+
+interface Sorter {
+  /** Returns the head of a column with its button, or `null` if the column has no order. */
+  head(tag: string, column: string): HTMLElement | null;
+}
+
 interface RequestOptions {
   method?: string;
   body?: BodyInit;
@@ -177,6 +184,9 @@ interface HostRow {
   address: string;
   status: string;
   services: number;
+  kind?: 'server' | 'agent' | 'external';
+  /** Only of agents. */
+  version?: string;
 }
 
 interface Check {
@@ -209,10 +219,22 @@ interface SessionRow {
   locks: { key: string }[];
 }
 
+interface Member {
+  name: string;
+  role: string;
+  voter: boolean;
+  state?: 'alive' | 'unhealthy' | 'down';
+  /** In log entries; `null` without a leader. */
+  lag: number | null;
+  behind_ms?: number | null;
+}
+
 interface ClusterStatus {
   cluster_id: string;
   node: { name: string; waiting?: string };
-  members: { name: string; role: string; state?: string }[];
+  leader: { name: string } | null;
+  members: Member[];
+  agents?: { count: number; silent: number };
   failure_tolerance: number;
 }
 
@@ -221,6 +243,14 @@ interface BackupDone {
   time: string;
   index: number;
   bytes: number;
+  node?: string;
+  destination?: BackupDestination;
+}
+
+interface BackupDestination {
+  location: string;
+  /** Empty: not encrypted. */
+  encryption: string;
 }
 
 interface Backups {
@@ -228,6 +258,10 @@ interface Backups {
   verified?: BackupDone | null;
   /** The last one in the backup destination. */
   on_shelf?: BackupDone | null;
+  destination?: BackupDestination;
+  /** What the last successful test has read back. */
+  restorable?: { from: string; until: string };
+  failures?: { kind: string }[];
 }
 
 /** The sources of the permissions of a token or a role. */

@@ -23,6 +23,19 @@ export async function backups(cluster, browser) {
   assert.equal(await visit.page.locator('dd time').last().getAttribute('datetime'), verified.time);
   await inspect(visit, 'backups');
   await after(['save', join(scratch, 'later.kbs')], 'An earlier backup passed its test');
+  await visit.text('unknown until a test has read the destination');
+
+  // These are the reports of the daily job.
+  const destination = { location: 's3://backups/konsul', encryption: 'age' };
+  const restorable = { from: '2026-01-01T08:00:00.000Z', from_index: 1, until: '2026-01-02T09:00:00.000Z' };
+  const { saved } = JSON.parse(await cluster.ask('GET', 'cluster/backup'));
+  const report = { index: saved.index, bytes: saved.bytes, on_shelf: true, destination };
+  await cluster.ask('PUT', 'cluster/backup', { ...report, kind: 'saved' });
+  await cluster.ask('PUT', 'cluster/backup', { ...report, kind: 'verified', restorable });
+  await visit.page.reload();
+  await visit.text(destination.location);
+  await visit.text('Encrypted with age');
+  await visit.text(/every point in time from .*08:00 to .*09:00/);
   await visit.close();
   await context.close();
 }

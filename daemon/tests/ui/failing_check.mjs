@@ -1,9 +1,8 @@
 import assert from 'node:assert/strict';
-import { existsSync } from 'node:fs';
 import { Visit, newContext } from './support.mjs';
 
 /** The number of requests for the first visit, without the blocking queries that follow. */
-const REQUESTS_MAX = 30;
+const REQUESTS_MAX = 40;
 
 export async function failing_check(cluster, browser) {
   const check = { TTL: '1h', Status: 'passing' };
@@ -13,6 +12,9 @@ export async function failing_check(cluster, browser) {
   assert.ok(visit.page.url().endsWith('/ui/'), 'a browser is redirected');
   const requests = visit.requests.filter((url) => !url.includes('index='));
   assert.ok(requests.length <= REQUESTS_MAX, requests.join(' '));
+  assert.ok(!requests.some((url) => url.includes('runbook')), 'runbooks are loaded on demand');
+  await visit.server(/^n\d leader Works\s*Lag\s*none\s*Disk\s*writable$/);
+  await visit.text('No agents');
 
   await visit.page.getByRole('link', { name: 'Konsul dc1' }).waitFor();
   assert.match(await visit.page.title(), / – Konsul dc1$/);
@@ -24,8 +26,15 @@ export async function failing_check(cluster, browser) {
   await row.getByText('Down', { exact: true }).waitFor();
   assert.equal(await row.locator('time').count(), 1, 'since when');
   await row.getByText('Next step: konsulctl services shop').waitFor();
-  const [runbook] = /runbooks\/\S+/.exec(await row.getByText('runbooks/').textContent());
-  assert.ok(existsSync(new URL(`../../../${runbook}`, import.meta.url)), runbook);
+  await visit.copy(row, 'konsulctl services shop');
+  await row.getByRole('link', { name: 'Runbook' }).click();
+  await visit.page.waitForURL('**/ui/runbooks/services-failing.md');
+  const block = await visit.page.locator('.command pre').first().textContent();
+  await visit.copy(visit.page, block);
+  const policy = async (url) => (await fetch(url, { method: 'HEAD' })).headers.get('Content-Security-Policy');
+  assert.equal(await policy(visit.page.url()), await policy(`${cluster.nodes[0].http}/ui/`));
+  assert.equal((await fetch(new URL('tests/run', visit.page.url()), { method: 'HEAD' })).status, 404);
+  await visit.click('Overview', 'link');
   await row.getByRole('link', { name: /shop/ }).click();
   await visit.heading('shop');
   await visit.text('Clients find 0 of 1 instance.');

@@ -21,7 +21,9 @@ function brokenWords() {
     range.selectNodeContents(element);
     return range.getClientRects().length > element.textContent.split(' ').length;
   };
-  return [...document.querySelectorAll('time, th')].filter(isBroken).map((element) => element.textContent);
+  return [...document.querySelectorAll('time, th:not(:has(*)), th button')]
+    .filter(isBroken)
+    .map((element) => element.textContent);
 }
 
 /** The context needs `bypassCSP`, because axe-core is a script that the policy of the page forbids. */
@@ -35,6 +37,8 @@ export async function inspect({ page }, name) {
       await page.screenshot({ path: join(process.env.PICTURES, `${what}.png`), fullPage: true });
     const isWide = await page.evaluate(() => document.documentElement.scrollWidth > innerWidth);
     assert.ok(!isWide, `${what}: it scrolls sideways`);
+    const headerHeight = await page.evaluate(() => document.querySelector('header').offsetHeight);
+    assert.ok(headerHeight < 60, `${what}: the header has more than one line`);
     assert.deepEqual(await page.evaluate(brokenWords), [], what);
     const run = async (runOnly) => (await globalThis.axe.run(document, { runOnly })).violations;
     const violations = await page.evaluate(run, rules);

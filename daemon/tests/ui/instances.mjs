@@ -10,7 +10,7 @@ export async function instances(cluster, browser) {
       Node,
       Address: `10.0.1.${Node.at(-1)}`,
       NodeMeta: { rack: 'a4' },
-      Service: { ID: 'cart #1', Service: 'cart', Port: 8080, Tags: ['v2', 'canary'], Meta: { version: '2.4.1' } },
+      Service: { ID: 'cart #1', Service: 'cart', Port: 8080, Tags: ['v2', '<b>canary'], Meta: { version: '2.4.1' } },
       Checks: [
         { CheckID: 'ping', Name: 'ping', Status, Output: Status === 'passing' ? '0.4 ms' : 'no route to host' },
         { CheckID: 'http', Name: 'HTTP', ServiceID: 'cart #1', Status: 'passing', Output: 'GET /health: 200 OK' },
@@ -30,7 +30,8 @@ export async function instances(cluster, browser) {
   await visit.click('cart #1 on cart2', 'link');
   await visit.heading('cart #1 on cart2');
   const facts = await visit.page.getByRole('definition').allTextContents();
-  assert.deepEqual(facts, ['Left out', '10.0.1.2:8080', 'v2, canary', 'version = 2.4.1', 'cart2', 'rack = a4']);
+  assert.deepEqual(facts, ['Left out', '10.0.1.2:8080', 'v2 <b>canary', 'version = 2.4.1', 'cart2', 'rack = a4']);
+  assert.deepEqual(await visit.page.locator('.tag').allTextContents(), ['v2', '<b>canary']);
   await row('Fails Host: ping no route to host');
   await row('Works cart: HTTP GET /health: 200 OK');
   await inspect(visit, 'instance');

@@ -60,6 +60,12 @@ export async function looks(cluster, browser) {
       });
     }
   }
+  await visit.page.setViewportSize({ width: 360, height: 800 });
+  await visit.click('Menu');
+  await visit.click('Hosts', 'link');
+  await visit.page.getByRole('navigation').waitFor({ state: 'hidden' });
+  await visit.page.getByRole('row', { name: /n\d server, leader \d+\.\d+\.\d+/ }).waitFor();
+  await visit.page.getByRole('row', { name: 'web2 external' }).waitFor();
   await visit.close();
   await context.close();
 }

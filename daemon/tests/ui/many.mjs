@@ -14,6 +14,13 @@ export async function many(cluster, browser) {
 
   const context = await newContext(browser);
   const visit = await Visit.open(context, `${cluster.nodes[0].http}/ui/#/services/`);
+  // The order applies to all services, also to those that are not shown yet.
+  const head = visit.page.locator('th button', { hasText: 'Service' });
+  const listed = () => visit.page.locator('td a', { hasText: 'batch-' }).allTextContents();
+  await head.click();
+  assert.equal((await listed())[0], 'batch-0000');
+  await head.click();
+  assert.equal((await listed())[0], 'batch-0999');
   await visit.click(/^Show all/);
   await visit.page.getByLabel('Find by name or tag').fill('batch-0999');
   await visit.text(/^1 of/);
@@ -23,6 +30,7 @@ export async function many(cluster, browser) {
   await visit.heading('batch-0999');
   await visit.page.goBack();
   await visit.text(/^1 of/);
+  assert.equal(await visit.page.locator('[aria-sort=descending]').textContent(), 'Service');
 
   const lengths = [];
   visit.page.on('response', async (answer) => {

@@ -2,10 +2,13 @@ import assert from 'node:assert/strict';
 import { inspect } from './inspect.mjs';
 import { Visit, newContext } from './support.mjs';
 
+/** The title of the runbook. */
+const NO_LEADER = /^No leader$/;
+
 /** The address and the heading of each daily view. */
 const VIEWS = {
   overview: ['', /no leader/],
-  services: ['services/', /unknown/],
+  services: ['services/?find=batch-000', /unknown/],
   service: ['services/consul', /^consul$/],
   instance: ['instance/consul?host=n2&id=consul', /on n2$/],
   hosts: ['hosts/', /^2 of/],
@@ -51,14 +54,23 @@ export async function outage(cluster, browser) {
   await visit.page.getByRole('row', { name: /^Unknown n1/ }).waitFor();
   await visit.click('Overview', 'link');
   await visit.heading(/no leader/);
-  await visit.text('runbooks/no-leader.md');
+  await visit.server(/^n2 voter Down\s*Lag\s*unknown\s*Disk\s*unknown$/);
+  await visit.server(/^n1 voter Responds/);
+  const problem = visit.page.getByRole('row', { name: /reaches no leader/ });
+  await problem.getByRole('link', { name: 'Runbook' }).click();
+  await visit.heading(NO_LEADER);
+  await visit.click('Overview', 'link');
+  await line.getByText('You see what').waitFor();
 
   // This visitor arrives during the outage, without a token.
   const late = await Visit.open(contexts[1], address);
   late.mayFail = true;
   await late.heading('This node reaches no leader, so writes fail');
-  await late.text('runbooks/no-leader.md');
   await inspect(late, 'outage');
+  await late.click('Runbook', 'link');
+  await late.heading(NO_LEADER);
+  await late.page.waitForLoadState();
+  await inspect(late, 'runbook');
   await late.click('Access', 'link');
   await late.page.getByLabel('Token').fill('00000000-0000-4000-8000-000000000000');
   await late.click('Sign in');

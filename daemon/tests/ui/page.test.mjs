@@ -45,5 +45,5 @@ const journeys = {
   'without a majority the page shows old data with its time, accepts a token, and continues by itself': outage,
 };
 for (const [name, journey] of Object.entries(journeys)) {
-  test(name, { timeout: 180_000 }, () => journey(cluster, browser));
+  test(name, { timeout: 300_000 }, () => journey(cluster, browser));
 }

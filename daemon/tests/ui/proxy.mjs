@@ -35,6 +35,11 @@ async function write(cluster, context, address, key) {
   await visit.click('Save');
   await visit.text(`“${key}” is saved.`);
   assert.equal(await cluster.ctl(['kv', 'get', key]), '1');
+  await visit.click('Runbooks', 'link');
+  await visit.click('a disk is full', 'link');
+  await visit.heading('A disk is full');
+  await visit.click('Keys', 'link');
+  await visit.heading('Keys');
   await visit.close();
 }
 

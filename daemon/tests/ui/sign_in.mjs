@@ -1,7 +1,32 @@
 import assert from 'node:assert/strict';
-import { Visit, newContext } from './support.mjs';
+import { readFileSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+import { setTimeout } from 'node:timers/promises';
+import { Visit, newContext, scratch } from './support.mjs';
 
 const RULES = 'key_prefix "app/" { policy = "read" }\n';
+
+/** With a default token on its host, the page names what a visitor may do without signing in. */
+async function withDefaultToken(cluster, context, address) {
+  await cluster.ctl(['acl', 'policy', 'write', 'host-default', '-'], 'key_prefix "" { policy = "write" }\n');
+  const created = JSON.parse(await cluster.ctl(['acl', 'token', 'create', '--policy', 'host-default', '--json']));
+  const file = join(scratch, 'default.token');
+  writeFileSync(file, created.SecretID);
+  const [{ config, pid, http }] = JSON.parse(await cluster.env('json')).nodes;
+  const reload = async (text, status) => {
+    writeFileSync(config, text);
+    process.kill(pid, 'SIGHUP');
+    while ((await fetch(`${http}/v1/kv/app/color`)).status !== status) await setTimeout(100);
+  };
+  const before = readFileSync(config, 'utf8');
+  await reload(before.replace('[http]\n', `[http]\ndefault_token_file = "${file}"\n`), 200);
+  const visit = await Visit.open(context, `${address}#/access/`);
+  await visit.text('You may already read all keys, change all keys.');
+  await visit.close();
+  await reload(before, 403);
+  await cluster.ctl(['acl', 'token', 'delete', created.AccessorID]);
+  await cluster.ctl(['acl', 'policy', 'delete', 'host-default']);
+}
 
 export async function sign_in(cluster, browser) {
   await cluster.ctl(['kv', 'put', 'app/color', 'blue']);
@@ -71,6 +96,7 @@ export async function sign_in(cluster, browser) {
   await first.click('Use another token', 'link');
   await first.page.getByLabel('Token').waitFor();
   await Promise.all([first.close(), second.close()]);
+  await withDefaultToken(cluster, context, address);
   await context.close();
   await cluster.ctl(['acl', 'disable']);
 }

@@ -155,6 +155,20 @@ export class Visit {
       .click();
   }
 
+  /** Waits for a server in the picture of the cluster. */
+  server(hasText) {
+    return this.page.getByRole('list', { name: 'Servers' }).getByRole('listitem').filter({ hasText }).first().waitFor();
+  }
+
+  /** Presses the first button "Copy" of a part of the page, and waits until the clipboard has exactly this text. */
+  async copy(part, text) {
+    await this.page.context().grantPermissions(['clipboard-read', 'clipboard-write']);
+    await part.getByRole('button', { name: 'Copy' }).first().click();
+    const read = () => this.page.evaluate(() => navigator.clipboard.readText());
+    for (let tries = 0; tries < 300 && (await read()) !== text; tries++) await this.page.waitForTimeout(100);
+    assert.equal(await read(), text);
+  }
+
   /** Signs in on the view "Access". */
   async signIn(token) {
     await this.page.getByLabel('Token').fill(token);

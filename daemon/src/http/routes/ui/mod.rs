@@ -4,6 +4,13 @@
 //! The page itself is requested each time. It names its files below a hash of all of them, so browsers keep them for a year, and a new
 //! version of the program never mixes with the files of an old one.
 
+/// Embeds files of a directory of the repository, each with its name.
+macro_rules! files {
+    ($dir:literal: $($name:literal)*) => { &[$(($name, include_str!(concat!("../../../../../", $dir, "/", $name)))),*] };
+}
+
+mod runbooks;
+
 use crate::http::config::Host;
 use crate::http::context::ApiRequest;
 use crate::http::protocol::body::Body;
@@ -20,7 +27,7 @@ use hyper::header::{
 };
 use konsul_api::text::hex;
 use sha2::{Digest as _, Sha256};
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get("/ui/{path}", "Read the web page, or one of its files")
@@ -30,7 +37,8 @@ pub(crate) const ROUTES: &[Route] = &[
         .handler(Handler::Process(|node, request| Ok(greet(node.host(), request)))),
 ];
 
-const PATH: Param = Param::new("path", "Empty for the page; its files are below a hash.");
+const PATH: Param =
+    Param::new("path", "Empty for the page; its files are below a hash, and the runbooks below `runbooks/`.");
 
 const GREETING: &[u8] = b"Consul Agent";
 
@@ -45,21 +53,18 @@ const CSS: HeaderValue = HeaderValue::from_static("text/css; charset=utf-8");
 const JAVASCRIPT: HeaderValue = HeaderValue::from_static("text/javascript; charset=utf-8");
 const SVG: HeaderValue = HeaderValue::from_static("image/svg+xml");
 
-const INDEX: &str = include_str!("../../../ui/index.html");
+const INDEX: &str = include_str!("../../../../ui/index.html");
 /// Stands for the hash in the addresses of [`INDEX`].
 const HASH: &str = "HASH/";
 /// Stands for the domain of the names of services.
 const DOMAIN: &str = "DOMAIN";
 
-macro_rules! files {
-    ($($name:literal)*) => { &[$(($name, include_str!(concat!("../../../ui/", $name)))),*] };
-}
-
-/// All other files, by name.
-const FILES: &[(&str, &str)] = files![
-    "access.js" "api.js" "app.js" "backups.js" "changes.js" "delete.js" "diff.js" "dom.js" "edit.js" "host.js" "hosts.js"
-    "icon.svg" "instance.js" "key.js" "live.js" "overview.js" "prefix.js" "service.js" "services.js" "sessions.js"
-    "sign_in.js" "style.css" "time.js" "tokens.js" "value.js"
+/// The files that pages load, by name.
+const FILES: &[(&str, &str)] = files!["daemon/ui":
+    "access.js" "api.js" "app.js" "backups.js" "changes.js" "delete.js" "diff.js" "dom.js" "edit.js" "host.js"
+    "hosts.js" "icon.svg" "instance.js" "key.js" "live.js" "menu.js" "narrow.css" "overview.js" "parts.css" "prefix.js"
+    "runbook.js" "servers.js" "service.js" "services.js" "sessions.js" "sign_in.js" "style.css" "time.js" "tokens.js"
+    "value.js"
 ];
 
 static PAGE: LazyLock<Page> = LazyLock::new(Page::new);
@@ -70,6 +75,8 @@ struct Page {
     index: String,
     /// In the order of [`FILES`].
     files: Vec<Text>,
+    /// In the order of [`runbooks::SOURCES`]. Each is converted for its first reader.
+    runbooks: Vec<OnceLock<Text>>,
 }
 
 /// A file in both forms.
@@ -94,11 +101,16 @@ impl Page {
         }
         let hash = hex(&digest.finalize()[..8]);
         let index = INDEX.replace(HASH, &format!("{hash}/"));
-        let files = FILES.iter().map(|(name, text)| match name.rsplit('.').next() {
-            Some("js") => Text::new(without_comments(text)),
-            Some(_) | None => Text::new(*text),
-        });
-        Page { hash, index, files: files.collect() }
+        let files = FILES.iter().map(|(_, text)| Text::new(*text)).collect();
+        let runbooks = runbooks::SOURCES.iter().map(|_| OnceLock::new()).collect();
+        Page { hash, index, files, runbooks }
+    }
+
+    /// Returns the runbook with this file name. An empty name stands for the list of all.
+    fn runbook(&self, name: &str) -> Option<&Text> {
+        let name = if name.is_empty() { runbooks::LIST } else { name };
+        let ((_, markdown), page) = runbooks::SOURCES.iter().zip(&self.runbooks).find(|((own, _), _)| *own == name)?;
+        Some(page.get_or_init(|| Text::new(runbooks::page(markdown, &self.hash))))
     }
 
     /// Returns the text of a file, and its type.
@@ -114,16 +126,6 @@ impl Page {
     }
 }
 
-/// Removes the lines of a script that contain only a comment, which are a quarter of its bytes.
-fn without_comments(script: &str) -> String {
-    let is_comment = |line: &&str| {
-        let line = line.trim_start();
-        let begins = line.starts_with("/*") && (line.ends_with("*/") || !line.contains("*/"));
-        begins || line.starts_with("//") || line.starts_with('*')
-    };
-    script.lines().filter(|line| !is_comment(line)).flat_map(|line| [line, "\n"]).collect()
-}
-
 fn file(host: &Host, request: &ApiRequest<'_>) -> ApiResult {
     if !host.config.ui {
         return Err(ApiError::absent("the web page is switched off: http.ui = false"));
@@ -134,6 +136,9 @@ fn file(host: &Host, request: &ApiRequest<'_>) -> ApiResult {
         let domain = host.dns_domain.as_deref().unwrap_or_default().trim_end_matches('.');
         index = Text::new(PAGE.index.replace(DOMAIN, domain));
         (&index, value::HTML, value::NO_CACHE)
+    } else if let Some(name) = path.strip_prefix("runbooks/") {
+        let absent = || ApiError::absent("this version has no such runbook; /ui/runbooks/ lists all");
+        (PAGE.runbook(name).ok_or_else(absent)?, value::HTML, value::NO_CACHE)
     } else {
         let found = PAGE.find(path);
         let (text, content_type) =
@@ -171,28 +176,19 @@ mod tests {
     use std::collections::BTreeSet;
     use std::path::Path;
 
-    /// Limits of all files together, so that the page stays quick to load and to read.
-    const BYTES_MAX: usize = 104_000;
-    const PACKED_BYTES_MAX: usize = 41_000;
+    /// The limit of the compressed first view, which loads the files of all views, but no runbook.
+    const PACKED_BYTES_MAX: usize = 80 * 1024;
 
     #[test]
     fn every_file_of_the_page_is_served_and_together_they_are_small() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("ui");
         let names = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-        let not_served = ["index.html", "types.d.ts", "tsconfig.json"];
+        let not_served = ["index.html", "runbook.html", "types.d.ts", "tsconfig.json"];
         let expected: BTreeSet<String> = names.filter(|name| !not_served.contains(&name.as_str())).collect();
         assert_eq!(FILES.iter().map(|(name, _)| (*name).to_owned()).collect::<BTreeSet<_>>(), expected);
         let index = Text::new(PAGE.index.as_str());
-        let all = || PAGE.files.iter().chain([&index]);
-        let bytes: usize = all().map(|text| text.plain.len()).sum();
-        let packed_bytes: usize = all().map(|text| text.packed.len()).sum();
-        assert!(bytes <= BYTES_MAX && packed_bytes <= PACKED_BYTES_MAX, "{bytes} bytes, {packed_bytes} compressed");
-    }
-
-    #[test]
-    fn only_lines_without_code_are_left_out() {
-        let script = "/** About. */\n/**\n * @param {a} b\n */\nlet c = 1; // d\n  // e\n  /** @type {f} */ (g).h();\n";
-        assert_eq!(without_comments(script), "let c = 1; // d\n  /** @type {f} */ (g).h();\n");
+        let packed_bytes: usize = PAGE.files.iter().chain([&index]).map(|text| text.packed.len()).sum();
+        assert!(packed_bytes <= PACKED_BYTES_MAX, "{packed_bytes} bytes");
     }
 
     #[test]

@@ -1,0 +1,66 @@
+/** The picture of the cluster: each server with its role, lag and disk, and the agents that use them. */
+
+import { facts, h, link, plural, state } from './dom.js';
+import { duration } from './time.js';
+
+/** @type {Record<string, string>} By the reason of a problem. */
+const DISK_FAULTS = { disk_full: 'full', disk_read_only: 'read-only', disk_stalled: 'stalled' };
+
+/**
+ * @param {ClusterStatus} status
+ * @param {Problem[]} problems
+ */
+export function picture({ members, leader, agents }, problems) {
+  const ofMember = (/** @type {Member} */ member) =>
+    problems.filter(({ kind, name }) => kind === 'member' && name === member.name);
+  const servers = members.map((member) => server(member, leader !== null, ofMember(member)));
+  const count = agents ? h('a', { href: '#/hosts/?find=agent' }, plural(agents.count, 'agent')) : 'No agents';
+  return h(
+    'div.cluster',
+    { 'data-key': 'cluster' },
+    h('ul', { 'aria-label': 'Servers' }, servers),
+    h('p.agents', {}, count, !!agents?.silent && [' ', state('bad', `${agents.silent} silent`)]),
+  );
+}
+
+/**
+ * @param {Member} member
+ * @param {boolean} hasLeader
+ * @param {Problem[]} problems of this member
+ */
+function server(member, hasLeader, problems) {
+  const fault = problems.map(({ reason = '' }) => DISK_FAULTS[reason]).find(Boolean);
+  const [kind, word] = health(member, hasLeader, problems);
+  const role = hasLeader || !member.voter ? member.role : 'voter';
+  // A member that keeps up with the leader has stored its entries. Nothing else shows that a disk works.
+  const disk = fault ? h('strong', {}, fault) : kind === 'good' ? 'writable' : 'unknown';
+  const name = [link('hosts', member.name), ' ', h(role === 'leader' ? 'span.tag.leader' : 'span.tag', {}, role)];
+  return h(
+    `li.${kind}`,
+    { 'data-key': member.name },
+    h('div.server', {}, h('p', {}, name, ' ', state(kind, word)), facts(['Lag', lag(member)], ['Disk', disk])),
+  );
+}
+
+/**
+ * @param {Member} member
+ * @param {boolean} hasLeader
+ * @param {Problem[]} problems of this member
+ * @returns {[StateKind, string]}
+ */
+function health(member, hasLeader, problems) {
+  if (problems.some(({ reason }) => reason === 'no_progress')) return ['bad', 'Stalled'];
+  if (member.state === 'down') return ['bad', 'Down'];
+  if (problems.some(({ severity }) => severity === 'critical')) return ['bad', 'Fails'];
+  if (member.state === 'unhealthy' || problems.length) return ['warn', 'Warns'];
+  if (!member.state) return ['unknown', 'Unknown'];
+  return hasLeader ? ['good', 'Works'] : ['unknown', 'Responds'];
+}
+
+/** @param {Member} member */
+function lag({ lag: entries, behind_ms, state }) {
+  if (entries === null || (entries === 0 && state === 'down')) return 'unknown';
+  if (entries === 0) return 'none';
+  const count = entries === 1 ? '1 entry' : `${entries.toLocaleString('en')} entries`;
+  return behind_ms ? `${count}, ${duration(behind_ms)}` : count;
+}
