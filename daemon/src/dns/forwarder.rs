@@ -39,6 +39,10 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 const QUERIES_MAX: usize = 1_024;
 /// Time limit for the reply of a server. Stub resolvers give up after five seconds.
 const REPLY_MAX: Duration = Duration::from_secs(2);
+/// The same for a name whose last answer may be outdated. Meanwhile this host may find another server, or find that all have failed.
+const FAILOVER_MAX: Duration = Duration::from_secs(4);
+/// After this time without a leader this host has tried every server, also if they still accept connections.
+const SEARCH_MAX: Duration = Duration::from_secs(15);
 /// How long further questions are collected before all of them are sent to a server again. It doubles each time, because the server has to
 /// send all answers again.
 const GATHER_MIN: Duration = Duration::from_secs(1);
@@ -215,8 +219,9 @@ impl Forwarder {
         let forward = async {
             let transport = if is_tcp { "tcp" } else { "udp" };
             let path = format!("/v1/internal/agent/dns?transport={transport}&settings={}", self.overrides);
+            let limit = if self.store.borrow().has_reserve(&request.question) { FAILOVER_MAX } else { REPLY_MAX };
             let forwarded =
-                self.on_runtime(forward(self.upstream.clone(), path, query.to_vec(), rights)).await.ok()??;
+                self.on_runtime(forward(self.upstream.clone(), path, query.to_vec(), rights, limit)).await.ok()??;
             if forwarded.source.is_none() && self.warns_of_old_server.take() {
                 tracing::warn!(
                     "the server is older than 0.4.0, so its dns.* settings apply instead of those of this host"
@@ -328,10 +333,12 @@ impl Forwarder {
     /// Returns the present moment for questions that only depend on the rights of clients without a token.
     fn anonymous(&self) -> Moment {
         let upstream = &self.upstream;
+        let silence = upstream.silence();
         Moment {
             now: Instant::now(),
             reach: upstream.reach(),
-            silence: upstream.silence(),
+            have_all_failed: silence.is_some_and(|silence| silence > SEARCH_MAX) || upstream.unconnected().is_some(),
+            silence,
             rights: upstream.dns_rights(),
         }
     }
@@ -344,9 +351,9 @@ impl Forwarder {
 }
 
 /// Returns the reply of a server. A query changes nothing, so it is sent again if its connection was lost.
-async fn forward(upstream: Upstream, path: String, query: Vec<u8>, rights: u64) -> Option<Forwarded> {
+async fn forward(upstream: Upstream, path: String, query: Vec<u8>, rights: u64, limit: Duration) -> Option<Forwarded> {
     let request = || upstream::request(Method::POST, &path, query.clone()).ok();
-    let answered = timeout(REPLY_MAX, async {
+    let answered = timeout(limit, async {
         match upstream.ask(request()?).await {
             Err(UpstreamError::Lost) => upstream.ask(request()?).await.ok(),
             answered => answered.ok(),

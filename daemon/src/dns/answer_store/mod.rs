@@ -32,6 +32,8 @@ const BRIDGED_MAX: Duration = Duration::from_secs(3);
 pub(super) struct Moment {
     pub(super) now: Instant,
     pub(super) reach: Reach,
+    /// Whether every server has failed. `reach` shows an outage earlier, while only the server in use hangs.
+    pub(super) have_all_failed: bool,
     /// The time since a server with a leader last answered.
     pub(super) silence: Option<Duration>,
     /// Changes whenever the rights may have changed on which the answer depends.
@@ -131,6 +133,19 @@ impl Entry {
         matches!(self.feed, Feed::On | Feed::Behind(_))
     }
 
+    /// Returns whether a server reports the changes of the answer, or did so and is asked to continue. Other answers may have any age.
+    fn is_kept_current(&self) -> bool {
+        self.is_followed() || (self.is_requested && matches!(self.feed, Feed::Ended(_)))
+    }
+
+    /// Drops an answer that had been unused for too long when a server last responded. So none expires during an outage.
+    fn expire(&mut self, moment: &Moment) {
+        let heard = moment.silence.and_then(|silence| moment.now.checked_sub(silence));
+        if !self.is_kept_current() && heard.is_some_and(|heard| self.is_unused(heard)) {
+            self.answer = None;
+        }
+    }
+
     /// Returns the answer, unless clients may have lost the right to it.
     fn answer(&mut self, rights: u64) -> Option<&mut Answer> {
         self.answer.as_mut().filter(|answer| answer.rights == rights)
@@ -156,6 +171,7 @@ impl AnswerStore {
             self.add(request.question.clone(), query, moment.now);
             return false;
         };
+        entry.expire(moment);
         let is_repeated = !entry.is_unused(moment.now);
         entry.last_asked = moment.now;
         if entry.is_wanted {
@@ -201,10 +217,18 @@ impl AnswerStore {
         is_enough.then(|| self.last_reply(request, is_tcp, moment))?
     }
 
+    /// Returns whether there is an answer that may only be used when all servers have failed.
+    pub(super) fn has_reserve(&self, question: &Query) -> bool {
+        self.entries.get(question).is_some_and(|entry| entry.answer.is_some() && !entry.is_kept_current())
+    }
+
     /// Returns the reply from the last answer, unless that is too old. That a name does not exist only counts while a server would report it.
     /// Otherwise clients would take an outage for a missing service.
     pub(super) fn last_reply(&mut self, request: &Request, is_tcp: bool, moment: &Moment) -> Option<Vec<u8>> {
         let entry = self.entries.get_mut(&request.question)?;
+        if !entry.is_kept_current() && !moment.have_all_failed {
+            return None;
+        }
         if let Some(max_stale) = self.max_stale
             && entry.age(moment)? > max_stale
         {

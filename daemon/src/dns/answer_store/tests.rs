@@ -66,7 +66,13 @@ struct Agent {
 
 impl Agent {
     fn new() -> Agent {
-        let moment = Moment { now: Instant::now(), reach: Reach::Leader, silence: Some(Duration::ZERO), rights: 0 };
+        let moment = Moment {
+            now: Instant::now(),
+            reach: Reach::Leader,
+            have_all_failed: false,
+            silence: Some(Duration::ZERO),
+            rights: 0,
+        };
         Agent { store: AnswerStore::new(UDP, None), moment }
     }
 
@@ -89,13 +95,20 @@ impl Agent {
 
     fn learn(&mut self, source: Source) {
         self.count(WEB);
+        self.store.entries.get_mut(&request(WEB).question).unwrap().is_requested = true;
         self.store.learn(&request(WEB).question, Some(answer(source.state.get())), Some(source), &self.moment);
     }
 
     /// Lets time pass in which no server with a leader answers.
     fn wait(&mut self, reach: Reach, time: Duration) {
         let silence = self.moment.silence.map(|silence| silence + time);
-        self.moment = Moment { now: self.moment.now + time, reach, silence, ..self.moment };
+        self.moment = Moment {
+            now: self.moment.now + time,
+            reach,
+            have_all_failed: reach == Reach::NoServer,
+            silence,
+            ..self.moment
+        };
     }
 
     fn lose_servers(&mut self) {
@@ -117,6 +130,34 @@ fn an_outage_brings_back_no_earlier_answer() {
         agent.wait(Reach::NoServer, UNUSED_MAX);
         assert!(agent.store.begin(&agent.moment).0.is_empty());
         assert_eq!(agent.ask(), expected, "{last:?}, no longer followed");
+    }
+}
+
+#[test]
+fn an_answer_that_is_not_followed_is_only_used_when_all_servers_have_failed() {
+    for is_followed in [false, true] {
+        let mut agent = Agent::new();
+        agent.forward(source(1));
+        if is_followed {
+            agent.learn(source(1));
+        }
+        agent.lose_servers();
+        agent.moment.have_all_failed = false;
+        assert_eq!(agent.ask().is_some(), is_followed);
+        assert_eq!(agent.store.last_reply(&request(WEB), false, &agent.moment).is_some(), is_followed);
+        agent.moment.have_all_failed = true;
+        assert_eq!(agent.ask(), Some(1));
+    }
+}
+
+#[test]
+fn an_unused_answer_expires_while_the_cluster_works() {
+    for (unused, expected) in [(UNUSED_MAX / 2, Some(1)), (UNUSED_MAX, None)] {
+        let mut agent = Agent::new();
+        agent.forward(source(1));
+        agent.moment.now += unused;
+        agent.lose_servers();
+        assert_eq!([agent.ask(), agent.ask()], [expected; 2]);
     }
 }
 
@@ -283,6 +324,7 @@ impl Model {
             (false, _) if random.random_bool(0.8) => agent.moment.reach,
             (false, _) => Reach::NoServer,
         };
+        agent.moment.have_all_failed = !self.is_answering;
         match random.random_range(0..20) {
             0 => self.is_answering = !self.is_answering,
             1 => {
