@@ -28,7 +28,7 @@ const LATE: Duration = Duration::from_secs(3);
 const TOGETHER_MAX: usize = 256;
 
 /// A host that is silent for this long counts as one of many.
-const SILENT: Duration = Duration::from_secs(5);
+pub(super) const SILENT: Duration = Duration::from_secs(5);
 /// Fewer silent hosts are not many, whatever their share.
 const MANY: usize = 3;
 /// How long no further host turns critical after many fell silent.

@@ -1,14 +1,15 @@
-//! The leader deregisters services that have been critical for longer than their checks allow (`DeregisterCriticalServiceAfter`),
-//! because the hosts that registered them may be gone.
+//! The leader deregisters services that have been critical for longer than their checks allow (`DeregisterCriticalServiceAfter`).
+//! Only the time counts in which the host can report: the check of a silent host may have passed meanwhile.
 
 use super::LeaderDeps;
+use super::agents::SILENT;
 use crate::checks::Job;
 use crate::clock::Timestamp;
 use crate::raft::Consistency;
 use crate::telemetry::chain;
 use konsul_state::{
-    CatalogOp, CatalogRow, CatalogVerb, Check, CheckStatus, Index, Row, Service, StateError, TxnOp, VERSION_OF_AGENTS,
-    View,
+    CatalogOp, CatalogRow, CatalogVerb, Check, CheckStatus, Index, Row, SERF_HEALTH, Service, StateError, TxnOp,
+    VERSION_OF_AGENTS, View,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,15 +42,31 @@ struct Failure {
     created: Index,
     /// A value that changes with the status. It is only compared, because the wall clocks of leaders may differ.
     status_change: Option<u64>,
+    /// The modify index of the check `serfHealth`, which shows a silence between two searches.
+    host_change: Option<Index>,
 }
 
 impl Failure {
-    fn of(view: &View, row: &Row<Check<'_>>) -> Result<Failure, StateError> {
+    /// Returns `None` if the host of the check is silent.
+    fn of(view: &View, row: &Row<Check<'_>>, is_heard: impl Fn(&str) -> bool) -> Result<Option<Failure>, StateError> {
+        let Check { node, id, .. } = row.value;
+        let health = view.check(node, SERF_HEALTH)?;
+        // A silent agent stays passing for a while, especially if many are silent.
+        let is_silent_agent = !is_heard(node) && view.agent_host(node)?.is_some();
+        if is_silent_agent || health.as_ref().is_some_and(|health| health.value.status == CheckStatus::Critical) {
+            return Ok(None);
+        }
         // Earlier cluster versions do not record changes of the status, so new output starts the time again, too.
         let is_recorded = view.cluster_version()? >= VERSION_OF_AGENTS;
         let status_change = if is_recorded { view.status_since(&row.value)? } else { Some(row.modify_index.get()) };
-        let Check { node, id, .. } = row.value;
-        Ok(Failure { node: node.to_owned(), check_id: id.to_owned(), created: row.create_index, status_change })
+        let host_change = health.map(|health| health.modify_index);
+        Ok(Some(Failure {
+            node: node.to_owned(),
+            check_id: id.to_owned(),
+            created: row.create_index,
+            status_change,
+            host_change,
+        }))
     }
 }
 
@@ -69,8 +86,10 @@ async fn round(deps: &LeaderDeps, critical: &mut Critical) -> Result<(), String>
     let view = deps.consensus.view(&permit).map_err(|error| chain(&error))?;
     let now = deps.clock.now();
     let mut known = std::mem::take(critical);
+    let agents = deps.agents.clone();
+    let is_heard = move |host: &str| agents.silence(host).is_some_and(|silence| silence < SILENT);
     // Searching may block for long, because there may be very many checks.
-    let looked = tokio::task::spawn_blocking(move || known.due(&view, now).map(|due| (known, due)));
+    let looked = tokio::task::spawn_blocking(move || known.due(&view, now, is_heard).map(|due| (known, due)));
     let due;
     (*critical, due) = looked.await.map_err(|error| error.to_string())?.map_err(|error| chain(&error))?;
     for due in due {
@@ -89,14 +108,14 @@ async fn round(deps: &LeaderDeps, critical: &mut Critical) -> Result<(), String>
 }
 
 impl Critical {
-    /// Returns the services whose time is over, each with one of its checks.
-    fn due(&mut self, view: &View, now: Timestamp) -> Result<Vec<Due>, StateError> {
+    /// Returns the services whose time is over, each with one of its checks. `is_heard`: whether the agent with this name is alive now.
+    fn due(&mut self, view: &View, now: Timestamp, is_heard: impl Fn(&str) -> bool) -> Result<Vec<Due>, StateError> {
         let mut still = BTreeMap::new();
         let mut due: Vec<Due> = Vec::new();
         for row in &view.critical_checks()? {
             let check = &row.value;
             let Some(after) = limit(check) else { continue };
-            let failure = Failure::of(view, row)?;
+            let Some(failure) = Failure::of(view, row, &is_heard)? else { continue };
             let since = self.0.get(&failure).copied().unwrap_or(now);
             still.insert(failure, since);
             let is_known = due.last().is_some_and(|due| due.node == check.node && due.service_id == check.service_id);
@@ -200,7 +219,7 @@ mod tests {
 
         fn due(&mut self, second: u64) -> Vec<String> {
             let view = self.scratch.store().view().unwrap();
-            let due = self.critical.due(&view, Timestamp::from_start(Duration::from_secs(second))).unwrap();
+            let due = self.critical.due(&view, Timestamp::from_start(Duration::from_secs(second)), |_| true).unwrap();
             due.into_iter().map(|due| due.service_id).collect()
         }
     }
@@ -243,5 +262,23 @@ mod tests {
             }
             assert_eq!(cluster.due(150), ["web"], "version {version}");
         }
+    }
+
+    #[test]
+    fn the_time_in_which_a_host_is_silent_does_not_count() {
+        let job = job(60);
+        let mut cluster = Cluster::new(VERSION_OF_AGENTS);
+        let host = |status| check(SERF_HEALTH, "", status, "");
+        cluster.register(host(Passing));
+        cluster.register(check("a", "web", Down, &job));
+        assert!(cluster.due(0).is_empty());
+        cluster.register(host(Down));
+        assert!((1..=20).all(|round| cluster.due(round * 30).is_empty()));
+        cluster.register(host(Passing));
+        assert!(cluster.due(630).is_empty() && cluster.due(660).is_empty());
+        cluster.register(host(Down));
+        cluster.register(host(Passing));
+        assert!(cluster.due(690).is_empty(), "the host was silent between two searches");
+        assert_eq!(cluster.due(750), ["web"]);
     }
 }
