@@ -1,5 +1,6 @@
 //! Runs the checks that the catalog lists for this host, and registers the definitions of files there.
 
+use super::boot::NewBoot;
 use super::catalog::Part;
 use super::check_state::CheckState;
 use super::definition::{Job, Probe};
@@ -12,8 +13,8 @@ use super::runner::{self, ProbeResources, Task};
 use super::running_checks::{Running, RunningChecks};
 use super::{ChecksError, HostChecks, LOOK, REQUESTS_MAX, ScriptChecks};
 use konsul_api::number::to_u64;
-use konsul_state::{Check, CheckStatus, HostRows, Row, SERF_HEALTH};
-use std::collections::HashMap;
+use konsul_state::{Check, HostRows, Row};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -39,8 +40,10 @@ pub(super) struct CheckScheduler {
     registrar: Registrar,
     /// Whether the initial checks were started. Later ones are new; the initial ones existed when the agent started.
     has_started: bool,
-    /// Whether the host was critical when the agent started. Then its services have probably stopped, too, and clients find them again.
-    was_silent: bool,
+    /// `None`: the id of this boot is stored.
+    boot: Option<NewBoot>,
+    /// The checks with a status from an earlier boot that have not started yet; `None`: the catalog has not been read yet.
+    outdated: Option<HashSet<String>>,
     /// The error of the last attempt. A repeated error is not logged again.
     reported: Option<String>,
 }
@@ -57,6 +60,7 @@ impl CheckScheduler {
         agent: HostChecks,
         means: ProbeResources,
         definitions: watch::Receiver<Option<Arc<Definitions>>>,
+        boot: Option<NewBoot>,
     ) -> CheckScheduler {
         let registrar = Registrar::new(means.home.clone());
         let (running, tasks) = (RunningChecks::default(), TaskTracker::new());
@@ -68,7 +72,8 @@ impl CheckScheduler {
             definitions,
             registrar,
             has_started: false,
-            was_silent: false,
+            outdated: boot.as_ref().is_none_or(|boot| !boot.is_reboot).then(HashSet::new),
+            boot,
             reported: None,
         }
     }
@@ -104,13 +109,15 @@ impl CheckScheduler {
                 () = sleep_until(next) => {}
             }
         }
+        self.store_boot().await;
         self.stop_checks(None, |_, _| true);
         self.tasks.close();
         self.tasks.wait().await;
     }
 
     async fn answer(&mut self, Refresh { part, done }: Refresh) {
-        match &part {
+        // After a reboot, the first read has to find all checks.
+        match part.as_ref().filter(|_| self.outdated.is_some()) {
             Some(part) => {
                 let looked = match self.means.home.catalog.part(&self.means.home.node, part).await {
                     Ok(host) => self.run_checks(&host, Some(part)),
@@ -134,13 +141,23 @@ impl CheckScheduler {
             tracing::warn!(error, "the services and checks of this host are not all in the catalog yet; trying again");
         }
         self.reported = failed;
-        settled.unwrap_or(RETRY)
+        self.store_boot().await;
+        settled.unwrap_or(RETRY).min(if self.boot.is_some() { RETRY } else { LOOK })
+    }
+
+    /// Stores the id of this boot when all outdated statuses are replaced. Until then, a restart has to replace them again.
+    async fn store_boot(&mut self) {
+        let is_complete = |_: &mut NewBoot| {
+            self.outdated.as_ref().is_some_and(HashSet::is_empty)
+                && !self.agent.all_live().values().any(|live| live.is_outdated())
+        };
+        if let Some(boot) = self.boot.take_if(is_complete) {
+            boot.store().await;
+        }
     }
 
     async fn settle(&mut self) -> Result<Duration, ChecksError> {
         let host = self.agent.host().await?;
-        let is_silent = |row: &Row<Check<'_>>| row.value.id == SERF_HEALTH && row.value.status == CheckStatus::Critical;
-        self.was_silent |= !self.has_started && host.checks()?.iter().any(is_silent);
         self.run_checks(&host, None)?;
         host_meta::write(&self.means.home, &self.agent.shared.config.host_meta, &host).await?;
         // `borrow` does not mark the value as seen, so that `run` still notices that the files were read again.
@@ -167,6 +184,9 @@ impl CheckScheduler {
             .filter(|row| is_own(row.value.origin) && !row.value.job.is_empty())
             .map(|row| (lower(row.value.id), row))
             .collect();
+        if part.is_none() {
+            self.outdated.get_or_insert_with(|| own.keys().cloned().collect()).retain(|id| own.contains_key(id));
+        }
         let agent = self.agent.clone();
         self.stop_checks(part, |id, running| {
             let is_over = !own.get(id).is_some_and(|row| running.is(&row.value));
@@ -200,10 +220,12 @@ impl CheckScheduler {
         };
         let (live, stop) = (Arc::new(CheckState::new(row, ends)), CancellationToken::new());
         let (means, to) = (self.means.clone(), Arc::clone(&live));
-        // A check without a result is new, even if it was registered before the first read of the catalog.
-        let is_urgent = is_new || row.value.output.is_empty() || self.was_silent;
+        if self.outdated.as_mut().is_some_and(|outdated| outdated.remove(&id)) {
+            let reset = Arc::clone(&live).reset(means.home.clone());
+            drop(self.tasks.spawn(stop.clone().run_until_cancelled_owned(reset)));
+        }
         let carried_out = match allowed {
-            Ok(job) => runner::carry_out(Task { means, live: to, job, is_urgent }),
+            Ok(job) => runner::carry_out(Task { means, live: to, job }),
             // A check that cannot be carried out must not pass.
             Err(why) => {
                 tracing::warn!(check = live.id(), why, "a check is not executed");

@@ -8,10 +8,11 @@ use super::probe::Found;
 use konsul_api::sync::lock;
 use konsul_state::{CatalogWrite, Check, CheckReport, Row};
 use rand::RngExt as _;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// Minimum delay before new output is written. A random delay is added, so that many checks do not write at the same time.
 const OUTPUT_PAUSE: Duration = Duration::from_secs(300);
@@ -19,6 +20,9 @@ const OUTPUT_PAUSE: Duration = Duration::from_secs(300);
 const RETRY: Duration = Duration::from_secs(1);
 /// Longer than any check waits.
 const NEVER: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// The output of a check between a reboot and its first result.
+pub(super) const REBOOTED: &str = "no result since the host has rebooted";
 
 /// The catalog, and the name of this host in it.
 #[derive(Clone)]
@@ -37,6 +41,8 @@ pub(super) struct CheckState {
     end: Mutex<Instant>,
     /// Wakes the task of the check after a client has reported or written a result.
     changed: Notify,
+    /// Whether the catalog may have a status from before a reboot. A server cannot rely on its own rows for that, because they may be behind.
+    is_outdated: AtomicBool,
 }
 
 /// The result that the catalog has.
@@ -62,6 +68,7 @@ impl CheckState {
             written: tokio::sync::Mutex::new(written),
             end: Mutex::new(end),
             changed: Notify::new(),
+            is_outdated: AtomicBool::new(false),
         }
     }
 
@@ -73,11 +80,33 @@ impl CheckState {
         lock(&self.newest).clone()
     }
 
+    pub(super) fn is_outdated(&self) -> bool {
+        self.is_outdated.load(Ordering::Relaxed)
+    }
+
+    /// Makes the check critical until its first result. The returned future writes this independently of the first probe, which may hang.
+    pub(super) fn reset(self: Arc<Self>, home: Home) -> impl Future<Output = ()> {
+        *lock(&self.newest) = Found::critical(REBOOTED.to_owned());
+        self.is_outdated.store(true, Ordering::Relaxed);
+        async move {
+            loop {
+                let mut written = self.written.lock().await;
+                if !self.is_outdated() {
+                    return;
+                }
+                let Err(error) = self.write(&home, &mut written, self.newest()).await else { return };
+                drop(written);
+                tracing::debug!(check = self.id, %error, "a check was not reset after the reboot; the node tries again");
+                sleep(RETRY).await;
+            }
+        }
+    }
+
     /// Adopts the result in the catalog, which another client may have changed. The task of the check corrects it if it is wrong.
     pub(super) fn adopt(&self, row: &Row<Check<'_>>) {
         // If a write is in progress, it is newer than this row.
         let Ok(mut written) = self.written.try_lock() else { return };
-        if row.modify_index.get() <= written.index {
+        if row.modify_index.get() <= written.index || self.is_outdated() {
             return;
         }
         written.index = row.modify_index.get();
@@ -110,8 +139,8 @@ impl CheckState {
         let mut written = self.written.lock().await;
         lock(&self.newest).clone_from(&found);
         // The first output is written at once as well, because it explains why a new check fails.
-        let is_first = written.found.output.is_empty() && !found.output.is_empty();
-        if found.status != written.found.status || is_first {
+        let is_first = ["", REBOOTED].contains(&written.found.output.as_str()) && found.output != written.found.output;
+        if found.status != written.found.status || is_first || self.is_outdated() {
             // On the heap, because thousands of checks only wait.
             return Box::pin(self.write(home, &mut written, found)).await;
         }
@@ -134,6 +163,7 @@ impl CheckState {
             tracing::info!(check = self.id, before, now, output = found.output, "the status of a check changed");
         }
         *written = InCatalog { found, index: index.get(), due: None };
+        self.is_outdated.store(false, Ordering::Relaxed);
         Ok(())
     }
 

@@ -5,6 +5,7 @@
 //! accesses the catalog through a small interface ([`Catalog`]), so that a host that is not a member does the same over the network.
 
 mod alias;
+mod boot;
 mod catalog;
 mod check_scheduler;
 mod check_state;
@@ -35,6 +36,7 @@ pub(crate) use rows::{is_maintenance, is_own};
 use crate::metrics::AgentMetrics;
 use crate::shutdown::ReloadRequests;
 use crate::tls::CheckTls;
+use boot::NewBoot;
 use check_scheduler::{CheckScheduler, Refresh};
 use check_state::{CheckState, Home};
 use deadlines::Deadlines;
@@ -123,6 +125,8 @@ pub struct CheckedHost {
     pub reload: ReloadRequests,
     /// The file with the deadlines of TTL checks.
     pub deadlines: PathBuf,
+    /// The file with the id of the boot to which the statuses in the catalog belong.
+    pub boot_id: PathBuf,
 }
 
 struct Shared {
@@ -136,6 +140,7 @@ struct Shared {
     /// `None`: the files have not been read yet.
     definitions: watch::Sender<Option<Arc<Definitions>>>,
     deadlines: Deadlines,
+    has_rebooted: bool,
     metrics: AgentMetrics,
 }
 
@@ -166,16 +171,24 @@ impl ChecksTask {
 
 impl HostChecks {
     pub fn new(host: CheckedHost, config: AgentConfig, metrics: AgentMetrics) -> (HostChecks, ChecksTask) {
-        let CheckedHost { catalog, node, hold, reload, deadlines } = host;
+        let CheckedHost { catalog, node, hold, reload, deadlines, boot_id } = host;
+        let boot = NewBoot::detect(boot_id);
+        let has_rebooted = boot.as_ref().is_some_and(|boot| boot.is_reboot);
         let (refresh, requests) = mpsc::channel(REQUESTS_MAX);
         let (definitions, _) = watch::channel(None);
         let home = Home { catalog, node: node.into() };
         let means = ProbeResources::new(home.clone(), metrics.clone(), config.tls.clone());
         let (live, deadlines) = (Mutex::default(), Deadlines::read(deadlines));
-        let shared = Shared { home, config, hold, reload, live, refresh, definitions, deadlines, metrics };
+        let shared =
+            Shared { home, config, hold, reload, live, refresh, definitions, deadlines, has_rebooted, metrics };
         let agent = HostChecks { shared: Arc::new(shared) };
-        let keeper = CheckScheduler::new(agent.clone(), means, agent.shared.definitions.subscribe());
+        let keeper = CheckScheduler::new(agent.clone(), means, agent.shared.definitions.subscribe(), boot);
         (agent.clone(), ChecksTask { agent, keeper, requests })
+    }
+
+    /// Returns whether this process has started with statuses from an earlier boot of the host.
+    pub fn has_rebooted(&self) -> bool {
+        self.shared.has_rebooted
     }
 
     /// Reads the definitions in files again, and returns the mistakes in them. The catalog is updated shortly afterwards.

@@ -30,10 +30,8 @@ const RETRY: Duration = Duration::from_secs(2);
 const UNIT_LOOK: Duration = Duration::from_secs(60);
 /// Polling interval of a unit whose thresholds require several results.
 const UNIT_INTERVAL: Duration = Duration::from_secs(10);
-/// A new check runs its first probe within this time, and so do all checks of a host that was silent.
+/// Each check runs its first probe within this time, also after a start: its service may have failed while the node was off.
 const FIRST_LOOK: Duration = Duration::from_secs(1);
-/// After a start of the node, existing checks run their first probe within this time.
-const LOOKS_AFTER_START: Duration = Duration::from_secs(30);
 /// While the host cannot run the probe, a check keeps its status for this time: the failure says nothing about the service.
 const BLIND_MAX: Duration = Duration::from_secs(30);
 /// Minimum time between two reads of an aliased service, and of one that does not exist.
@@ -56,8 +54,6 @@ pub(super) struct Task {
     pub(super) means: ProbeResources,
     pub(super) live: Arc<CheckState>,
     pub(super) job: Job,
-    /// Whether the first probe runs within a second.
-    pub(super) is_urgent: bool,
 }
 
 impl ProbeResources {
@@ -109,7 +105,7 @@ pub(super) fn keep(home: Home, live: Arc<CheckState>, found: Found) -> BoxFuture
 /// Carries out a check until the returned future is dropped. The future is on the heap, and each type of check has its own: a host may have
 /// thousands of TTL checks, which need much less memory than probes.
 pub(super) fn carry_out(task: Task) -> BoxFuture<'static, ()> {
-    let Task { means, live, job, is_urgent } = task;
+    let Task { means, live, job } = task;
     match job.probe {
         Probe::Ttl(_) => Box::pin(expire(means.home, live)),
         // systemd reports changes, so the unit need not be polled. Thresholds count probes, so they require polling.
@@ -126,17 +122,17 @@ pub(super) fn carry_out(task: Task) -> BoxFuture<'static, ()> {
         | Probe::Grpc { .. }
         | Probe::H2Ping { .. }
         | Probe::Unit { .. }
-        | Probe::Script { .. } => Box::pin(poll(Task { means, live, job, is_urgent })),
+        | Probe::Script { .. } => Box::pin(poll(Task { means, live, job })),
     }
 }
 
 /// Carries out a check whose service is probed at an interval.
 async fn poll(task: Task) {
-    let Task { means, live, job, is_urgent } = &task;
+    let Task { means, live, job } = &task;
     let interval = if job.interval.is_zero() { UNIT_INTERVAL } else { job.interval };
     let mut counter = Counter::new(job.thresholds);
     // The first probes are spread out, so that they do not all run at once after a start.
-    let within = if *is_urgent { FIRST_LOOK } else { LOOKS_AFTER_START }.min(interval);
+    let within = FIRST_LOOK.min(interval);
     let mut next = Instant::now() + rand::rng().random_range(Duration::ZERO..=within);
     let (mut seen, mut is_hindered) = (Instant::now(), false);
     // The second interval is shortened at random, so that checks that started together spread out.

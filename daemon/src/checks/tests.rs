@@ -106,7 +106,9 @@ impl Running {
         let catalog: Arc<dyn Catalog> = Arc::clone(state) as _;
         let reload = crate::shutdown::hangups().unwrap().requests();
         let deadlines = state.dir.path().join("ttl-checks.json");
-        let host = CheckedHost { catalog, node: "n1".to_owned(), hold: Duration::from_secs(5), reload, deadlines };
+        let boot_id = state.dir.path().join("boot-id");
+        let host =
+            CheckedHost { catalog, node: "n1".to_owned(), hold: Duration::from_secs(5), reload, deadlines, boot_id };
         let (agent, task) = HostChecks::new(host, config, AgentMetrics::default());
         let stop = CancellationToken::new();
         Running { agent, task: Some(tokio::spawn(task.run(stop.clone()))), stop }
@@ -380,7 +382,7 @@ async fn report_host(state: &OneState, status: CheckStatus) {
 }
 
 #[tokio::test]
-async fn after_a_silence_all_checks_run_at_once() {
+async fn after_a_start_all_checks_run_at_once() {
     let state = OneState::with_host();
     // No other test takes the closed port at this address.
     let server = tokio::net::TcpListener::bind("127.0.1.3:0").await.unwrap();
@@ -394,7 +396,8 @@ async fn after_a_silence_all_checks_run_at_once() {
     until("they pass", || all(CheckStatus::Passing)).await;
     running.stop().await;
     drop(server);
-    report_host(&state, CheckStatus::Critical).await;
+    // The state of a server does not show that it was silent.
+    report_host(&state, CheckStatus::Passing).await;
     let running = Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
     until("they are critical", || all(CheckStatus::Critical)).await;
     running.stop().await;
@@ -425,4 +428,37 @@ async fn a_wrong_status_that_a_client_wrote_to_the_catalog_is_corrected() {
         until(&format!("{id} fails again"), fails).await;
     }
     running.stop().await;
+}
+
+#[tokio::test]
+async fn a_check_has_to_pass_again_after_a_reboot_but_not_after_a_restart_or_an_upgrade() {
+    let state = OneState::with_host();
+    let file = state.dir.path().join("boot-id");
+    let start = || Running::start(&state, NOWHERE.as_ref(), ScriptChecks::Off);
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let hangs = format!(r#""HTTP":"http://{}/","Interval":"1h","Timeout":"1h""#, silent.local_addr().unwrap());
+    let running = start();
+    for (id, target) in [("ttl", r#""TTL":"1h""#), ("hangs", &hangs)] {
+        let check = format!(r#"{{"Name":"{id}","Status":"passing",{target}}}"#);
+        running.agent.register_check(&CheckDefinition::parse(check.as_bytes()).unwrap()).await.unwrap();
+    }
+    running.stop().await;
+    let passing_after_start = async || {
+        let running = start();
+        running.agent.refresh(None).await;
+        let own = running.agent.own().await.unwrap();
+        running.stop().await;
+        own.checks().unwrap().iter().filter(|row| row.value.status == CheckStatus::Passing).count()
+    };
+    assert_eq!(passing_after_start().await, 2);
+    std::fs::remove_file(&file).unwrap();
+    assert_eq!(passing_after_start().await, 2, "0.4.0 has no such file");
+
+    std::fs::write(&file, "an earlier boot").unwrap();
+    let running = start();
+    let reset = Some((CheckStatus::Critical, check_state::REBOOTED.to_owned()));
+    until("both are critical", || state.status("ttl") == reset && state.status("hangs") == reset).await;
+    running.agent.report("ttl", CheckStatus::Passing, "").await.unwrap();
+    running.stop().await;
+    assert_eq!(passing_after_start().await, 1, "a reboot counts once");
 }

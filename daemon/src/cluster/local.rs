@@ -50,6 +50,17 @@ struct Host<R> {
 
 /// Returns the current addresses of this host.
 fn this_host() -> Host<fn(SocketAddr) -> Option<IpAddr>> {
+    Host { addresses: interfaces().into_iter().map(|(_, own)| own).collect(), source_of }
+}
+
+/// Returns the addresses that can stand for this host in the catalog, each with its interface, in the order of the kernel.
+pub fn permanent_addresses() -> Vec<(String, IpAddr)> {
+    let is_link_local = |ip| matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
+    let permanent = interfaces().into_iter().filter(|(_, own)| !own.temporary && !is_link_local(own.ip));
+    permanent.map(|(name, own)| (name, own.ip)).collect()
+}
+
+fn interfaces() -> Vec<(String, Own)> {
     let temporary = std::fs::read_to_string("/proc/net/if_inet6").map(|text| temporary(&text)).unwrap_or_default();
     let interfaces = getifaddrs().into_iter().flatten();
     let up = interfaces.filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP));
@@ -57,9 +68,10 @@ fn this_host() -> Host<fn(SocketAddr) -> Option<IpAddr>> {
         let address = interface.address?;
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
         let ip = v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))?;
-        Some(Own { ip, temporary: temporary.contains(&ip), bridged: is_bridge(&interface.interface_name) })
+        let own = Own { ip, temporary: temporary.contains(&ip), bridged: is_bridge(&interface.interface_name) };
+        Some((interface.interface_name, own))
     };
-    Host { addresses: up.filter_map(own).collect(), source_of }
+    up.filter_map(own).collect()
 }
 
 /// Returns whether this is the name of a bridge for containers. Other bridges, such as `br0`, often have the only address of a host.

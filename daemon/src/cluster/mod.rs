@@ -6,6 +6,7 @@ pub mod attempts;
 pub mod audit;
 mod bootstrap;
 pub mod ca;
+pub mod catalog_address;
 pub mod clock_skew;
 pub mod cluster_host;
 pub mod datacenter;

@@ -5,6 +5,7 @@ use super::hint::did_you_mean;
 use super::value::{Kind, Setting};
 use super::{Form, StaticPeer, Timing, TlsMode};
 use crate::checks::ScriptChecks;
+use crate::cluster::catalog_address::AddressChoice;
 use crate::http::NonLeaderWrites;
 use crate::raft::Consistency;
 use crate::telemetry::{LogFilter, LogFormat};
@@ -137,6 +138,11 @@ keys! {
     NODE_NAME: Option<String> = key("node.name", Kind::NAME, "\"n1\"",
         &["Name of the node, unique in the cluster. Default: the host name at the time when the node joins; it keeps that",
           "name."]),
+    NODE_ADDRESS: Option<AddressChoice> = key("node.address", Kind::HOST_ADDRESS, "\"10.0.0.7\"",
+        &["IP address of this host in the catalog and in DNS, also for its services without an address. The name of an",
+          "interface or a network, such as `eth1` or `10.0.0.0/8`, selects the first such address of the host, IPv4 before",
+          "IPv6. Default: on a server that of `peer.advertise`, whose name is resolved; on an agent the one from which it",
+          "connects to the servers."]),
     NODE_META: Option<Vec<String>> = key("node.meta", Kind::Pairs, "[\"rack=r1\", \"zone=eu-1\"]",
         &["Metadata of this host in the catalog, for `?node-meta=` and filters. Clients may register more. A name that is removed",
           "here stays in the catalog until a client registers the host without it."]),

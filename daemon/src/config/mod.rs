@@ -27,6 +27,7 @@ pub use settings::Problem;
 
 use crate::checks::AgentConfig;
 use crate::clock::rate::RateConfig;
+use crate::cluster::catalog_address::AddressChoice;
 use crate::cluster::discovery::{AwsEnvironment, DiscoveryConfig};
 use crate::dns::DnsConfig;
 use crate::http::HttpConfig;
@@ -68,6 +69,8 @@ pub struct NodeSection {
     pub name: String,
     /// The requested node id. With static peers it is the id of this node's entry.
     pub id: Option<u64>,
+    /// The address in the catalog; `None`: the one that this host uses within its cluster.
+    pub address: Option<AddressChoice>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -191,7 +191,7 @@ impl Check<'_> {
             }
             (Some(_) | None, _) => {}
         }
-        NodeSection { name, id: wish.or_else(|| by_name.map(|peer| peer.id)) }
+        NodeSection { name, id: wish.or_else(|| by_name.map(|peer| peer.id)), address: self.get(&keys::NODE_ADDRESS) }
     }
 
     fn form(&mut self, peers: &[StaticPeer]) -> Form {

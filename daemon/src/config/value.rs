@@ -1,6 +1,7 @@
 //! Parses the value of a single key according to its kind.
 
 use crate::checks::ScriptChecks;
+use crate::cluster::catalog_address::AddressChoice;
 use crate::http::NonLeaderWrites;
 use crate::raft::Consistency;
 use crate::telemetry::{LogFilter, LogFormat};
@@ -128,6 +129,12 @@ types! {
     Vec<StaticPeer>: Peers,
 }
 
+impl Setting for AddressChoice {
+    fn of(value: Option<&Value>) -> Option<AddressChoice> {
+        AddressChoice::parse(&String::of(value)?)
+    }
+}
+
 macro_rules! choices {
     ($($type:ident: $($word:literal => $variant:ident),*;)*) => {$(
         impl Setting for $type {
@@ -172,6 +179,10 @@ impl BadValue {
 
 impl Kind {
     pub(super) const NAME: Kind = Kind::Text(is_node_name, "a name of at most 63 letters, digits, `-`, `_` and `.`");
+    pub(super) const HOST_ADDRESS: Kind = Kind::Text(
+        |text| AddressChoice::parse(text).is_some(),
+        "an IP address, an interface or a network, like \"10.0.0.7\", \"eth1\" or \"10.0.0.0/8\"",
+    );
     /// An address to connect to.
     pub(super) const HOST_PORT: Kind = Kind::Text(is_host_port, "host:port, like \"n1.example.net:8300\"");
     pub(super) const HOST_PORTS: Kind =

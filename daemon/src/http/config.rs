@@ -166,6 +166,8 @@ pub struct Cluster {
     pub agent_dns: AgentDns,
     /// The shortest TTL of a new session.
     pub session_ttl_min: Duration,
+    /// Changes of the services and checks of this host that wait for a leader.
+    pub pending: PendingChanges,
     /// Accepts the request to join another cluster.
     pub lobby: EntryHandle,
 }

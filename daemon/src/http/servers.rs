@@ -12,6 +12,9 @@ use futures_util::future::BoxFuture;
 use konsul_api::agent::{AgentMember, AgentSelf};
 use tokio_util::sync::CancellationToken;
 
+/// The tag of a member with its address for other nodes, if the catalog has another one.
+pub(crate) const PEER_ADDRESS_TAG: &str = "peer_addr";
+
 /// A host that belongs to a cluster.
 #[derive(Clone, Copy)]
 pub(crate) struct AgentContext<'c> {

@@ -4,7 +4,9 @@
 //! The health of a member is derived from autopilot's contact times, which exclude the time when the leader itself was isolated. A
 //! new leader does not change the health of a member until the member has answered, or has been silent for long enough.
 
+use super::member_addresses::MemberAddresses;
 use super::{LeaderDeps, Report, ServerReport};
+use crate::cluster::catalog_address::WantedAddress;
 use crate::raft::{Consensus, Consistency, node_uuid};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
@@ -25,7 +27,8 @@ const FIRST: Duration = Duration::from_millis(5);
 
 /// Runs until `stop`, the end of the term.
 pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
-    let mut duty = Duty { deps, has_caught_up: false, members: None, reported: None };
+    let mut duty =
+        Duty { deps, addresses: MemberAddresses::default(), has_caught_up: false, members: None, reported: None };
     while let Some(pause) = stop.run_until_cancelled(duty.round()).await {
         stop.run_until_cancelled(tokio::time::sleep(pause)).await;
     }
@@ -33,6 +36,7 @@ pub(super) async fn run(deps: LeaderDeps, stop: CancellationToken) {
 
 struct Duty {
     deps: LeaderDeps,
+    addresses: MemberAddresses,
     /// Whether this node has applied everything that earlier leaders wrote.
     has_caught_up: bool,
     /// The names of the members when the catalog was last cleaned up.
@@ -106,9 +110,15 @@ impl Duty {
             self.has_caught_up = true;
         }
         let cluster_id = consensus.identity().cluster_id;
+        self.addresses.refresh(&self.deps.address, &report.servers);
         for server in report.servers.iter().filter(|server| !is_replaced(server, &report.servers)) {
-            let host = Host::of(server, cluster_id, self.deps.critical_after);
-            if let Some(update) = look(&consensus, |view| host.update(&Known::of(view, &host.name)?))? {
+            let mut host = Host::of(server, cluster_id, self.deps.critical_after);
+            let update = look(&consensus, |view| {
+                let known = Known::of(view, &host.name)?;
+                host.set_address(self.addresses.wanted(server.id), &known);
+                host.update(&known)
+            });
+            if let Some(update) = update? {
                 tracing::info!(
                     member = host.name,
                     status = update.status.word(),
@@ -228,6 +238,16 @@ impl Host {
             name: info.name,
             status,
             problem: UNREACHABLE.to_owned(),
+        }
+    }
+
+    /// Replaces the address for other nodes by the one for the catalog.
+    fn set_address(&mut self, wanted: WantedAddress, known: &Known<'_>) {
+        let registered = known.node.as_ref().filter(|node| node.id.eq_ignore_ascii_case(&self.uuid));
+        match (wanted, registered) {
+            (WantedAddress::Own(ip), _) => self.address = ip.to_string(),
+            (WantedAddress::Unknown, Some(node)) => node.address.clone_into(&mut self.address),
+            (WantedAddress::Unknown, None) | (WantedAddress::OfPeer, _) => {}
         }
     }
 
@@ -408,5 +428,18 @@ mod tests {
         assert_eq!(tags(&with("10.0.0.2")), ["lan", "lan_ipv4", "wan", "wan_ipv4"]);
         assert_eq!(tags(&with("fd00::2")), ["lan", "lan_ipv6", "wan", "wan_ipv6"]);
         assert_eq!(tags(&with("n2.example.net")), ["lan", "wan"]);
+    }
+
+    #[test]
+    fn a_new_leader_keeps_the_address_of_a_member_until_it_names_one() {
+        let before = Host { address: "10.9.0.2".to_owned(), ..host(true, 0) };
+        let own = WantedAddress::Own([10, 8, 0, 2].into());
+        for (wanted, expected) in
+            [(WantedAddress::Unknown, "10.9.0.2"), (WantedAddress::OfPeer, "10.0.0.2"), (own, "10.8.0.2")]
+        {
+            let mut host = host(true, 0);
+            host.set_address(wanted, &known(&before, CheckStatus::Passing));
+            assert_eq!(host.address, expected);
+        }
     }
 }

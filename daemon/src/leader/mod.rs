@@ -11,6 +11,7 @@ mod comparison;
 mod expiry;
 mod handover;
 mod history;
+mod member_addresses;
 mod members;
 mod reaper;
 mod services;
@@ -23,6 +24,7 @@ pub use members::CONSUL_VERSION;
 
 use crate::clock::Clock;
 use crate::cluster::audit::Audit;
+use crate::cluster::catalog_address::OwnAddress;
 use crate::cluster::identity::Authority;
 use crate::cluster::liveness::AgentLiveness;
 use crate::issuer::Issuer;
@@ -53,6 +55,7 @@ pub struct LeaderDeps {
     pub issuer: Issuer,
     /// When each host with an agent was heard last.
     pub agents: AgentLiveness,
+    pub address: OwnAddress,
 }
 
 /// A term in which this node leads.

@@ -183,7 +183,7 @@ impl Joined {
         let [https, issuers] = [ports.https, ports.issuers].map(|port| with_certificate(&config, port));
         let tls = tls_ports(&config, None, https, issuers, &tasks, &stop)?;
         let datacenter = host.datacenter.clone();
-        let (pending, leaves) = (PendingChanges::load(&config.storage.data_dir), Arc::<AtomicBool>::default());
+        let (pending, leaves) = (build::pending(&config, &agent), Arc::<AtomicBool>::default());
         let (lobby, requests) = entry_requests::lobby();
         lobby.now("using a cluster through its agent", true);
         let parts = AgentParts {
@@ -209,7 +209,7 @@ impl Joined {
         let (seen, waiting) = (upstream.clone(), pending.clone());
         supervisor.describe(move || described(status(&seen, &waiting)));
         tasks.spawn(stop.clone().run_until_cancelled_owned(report_ready(catalog.clone(), connected)));
-        let address = host_address::follow(catalog.clone(), upstream.clone(), identity.name.clone());
+        let address = host_address::follow(catalog.clone(), upstream.clone(), config.node.clone());
         tasks.spawn(stop.clone().run_until_cancelled_owned(address));
         tasks.spawn(stop.clone().run_until_cancelled_owned(upstream.clone().prefer_near_servers()));
         let discovery = Discovery::new(&config.discovery, clock, metrics.discovery.clone());

@@ -3,6 +3,7 @@
 use super::reload::ReloadHandle;
 use crate::checks::{Catalog, CheckedHost, ChecksTask, HostChecks};
 use crate::clock::Clock;
+use crate::cluster::catalog_address::OwnAddress;
 use crate::cluster::datacenter::{Datacenter, ToldDatacenter};
 use crate::cluster::enrol::EnrollerParts;
 use crate::cluster::entry::Newcomer;
@@ -10,7 +11,7 @@ use crate::cluster::identity::{IdentityError, IdentityFiles, LOST_IDENTITY_ADVIC
 use crate::cluster::liveness::AgentLiveness;
 use crate::cluster::{Former, FoundingPromise, NewNode};
 use crate::config::{Config, Form, TlsMode};
-use crate::http::{DefaultTokenError, Host, Listening, LiveLimits};
+use crate::http::{DefaultTokenError, Host, Listening, LiveLimits, PendingChanges};
 use crate::issuer::Issuer;
 use crate::leader::LeaderDeps;
 use crate::metrics::Metrics;
@@ -163,6 +164,7 @@ pub(super) fn duties(
         authority: parts.authority.clone(),
         issuer: issuer.clone(),
         agents: agents.clone(),
+        address: OwnAddress::new(parts.consensus.clone(), config.node.address.clone(), config.peer.address),
     }
 }
 
@@ -201,10 +203,20 @@ pub(super) fn agent(
         hold: config.raft.hold,
         reload: reload.requests(),
         deadlines: config.storage.data_dir.join("ttl-checks.json"),
+        boot_id: config.storage.data_dir.join("boot-id"),
     };
     let (agent, task) = HostChecks::new(host, config.agent.clone(), metrics.agent.clone());
     reload.set_agent(&agent);
     (agent, task)
+}
+
+/// Returns the changes of services and checks that waited before the start.
+pub(super) fn pending(config: &Config, agent: &HostChecks) -> PendingChanges {
+    let pending = PendingChanges::load(&config.storage.data_dir);
+    if agent.has_rebooted() {
+        pending.forget_reports();
+    }
+    pending
 }
 
 /// Returns the promise that this node may give to one other node before it is in a cluster.

@@ -2,6 +2,7 @@
 
 use crate::acl::Refusals;
 use crate::clock::Clock;
+use crate::cluster::catalog_address::{self, OwnAddress};
 use crate::cluster::clock_skew;
 use crate::cluster::datacenter;
 use crate::cluster::enrol::{Enroller, answer_as_newcomer};
@@ -33,6 +34,7 @@ pub(super) struct Services {
     pub(super) issuer: Issuer,
     pub(super) agents: AgentLiveness,
     pub(super) refusals: Refusals,
+    pub(super) address: OwnAddress,
     pub(super) clock: Clock,
     pub(super) datacenter: String,
 }
@@ -43,6 +45,7 @@ impl MemberService for Services {
             Some(&MARK) => self.issuer.answer(from, request).await,
             Some(&liveness::MARK) => self.agents.answer(&request),
             Some(&datacenter::MARK) => datacenter::answer(&self.datacenter),
+            Some(&catalog_address::MARK) => self.address.wanted().await.encode(),
             Some(&clock_skew::MARK) => clock_skew::answer(self.clock),
             Some(&refusals::MARK) => {
                 let own = &self.refusals;

@@ -1,8 +1,10 @@
-//! Keeps the address of a host without a server current in the catalog. A server accepts only the address from which the host connects.
+//! Keeps the address of an agent current in the catalog: that of `node.address`, or else the one from which it connects to the servers.
 
 use super::remote_catalog::RemoteCatalog;
-use crate::checks::{Catalog as _, CatalogError};
+use crate::checks::{Catalog as _, CatalogError, Part};
+use crate::cluster::catalog_address::AddressChoice;
 use crate::cluster::local;
+use crate::config::NodeSection;
 use crate::telemetry::chain;
 use crate::upstream::Upstream;
 use konsul_state::{CatalogWrite, Node, Registration};
@@ -13,33 +15,93 @@ use tokio::time::sleep;
 
 /// Pause between two reads of the addresses of this host.
 const LOOK: Duration = Duration::from_secs(5);
+/// Pause until the leader has registered this host, and after a write, which a concurrent one of the same row may undo.
+const SETTLE_DELAY: Duration = Duration::from_millis(250);
 /// Pause after a refusal. Behind NAT, servers see another address than this host has.
 const REFUSED: Duration = Duration::from_secs(600);
+const EARLIER_MAX: usize = 8;
+
+#[derive(Debug, thiserror::Error)]
+enum AddressError {
+    #[error(transparent)]
+    Catalog(#[from] CatalogError),
+    #[error("no address of this host matches {0}; check node.address")]
+    NoMatch(AddressChoice),
+    #[error("the server refuses {0}; servers up to 0.4.0 accept only the address from which this host connects")]
+    Refused(IpAddr, #[source] CatalogError),
+}
+
+/// The addresses that this host has had in the catalog since its start, the oldest first. It returns to the oldest that it has. Otherwise
+/// it would keep a floating address that it took while its own was missing.
+#[derive(Default)]
+struct EarlierAddresses(Vec<IpAddr>);
+
+impl EarlierAddresses {
+    fn select(&mut self, known: Option<IpAddr>, own: &[(String, IpAddr)]) -> Option<IpAddr> {
+        if let Some(known) = known.filter(|known| !self.0.contains(known)) {
+            self.0.truncate(EARLIER_MAX - 1);
+            self.0.push(known);
+        }
+        self.0.iter().copied().find(|earlier| own.iter().any(|(_, ip)| ip == earlier))
+    }
+}
 
 /// Writes each new address of this host. Never returns.
-pub(super) async fn follow(catalog: Arc<RemoteCatalog>, upstream: Upstream, host: String) {
+pub(super) async fn follow(catalog: Arc<RemoteCatalog>, upstream: Upstream, host: NodeSection) {
+    let mut earlier = EarlierAddresses::default();
+    let mut is_reported = false;
     loop {
-        let pause = match write(&catalog, &upstream, &host).await {
-            Ok(()) => LOOK,
-            Err(error) => {
+        let pause = match write(&catalog, &upstream, &host, &mut earlier).await {
+            Ok(pause) => {
+                is_reported = false;
+                pause
+            }
+            Err(AddressError::Catalog(error)) => {
                 tracing::debug!(error = chain(&error), "the new address of this host was not written to the catalog");
                 if let CatalogError::Failed(_) = error { LOOK } else { REFUSED }
+            }
+            Err(error @ (AddressError::NoMatch(_) | AddressError::Refused(..))) => {
+                if !std::mem::replace(&mut is_reported, true) {
+                    tracing::warn!(
+                        error = chain(&error),
+                        "this host keeps its present address in the catalog, and tries again"
+                    );
+                }
+                LOOK
             }
         };
         sleep(pause).await;
     }
 }
 
-async fn write(catalog: &RemoteCatalog, upstream: &Upstream, host: &str) -> Result<(), CatalogError> {
-    let rows = catalog.host(host).await?;
+/// Writes the address if the catalog has another one. Returns the pause before the next comparison.
+async fn write(
+    catalog: &RemoteCatalog,
+    upstream: &Upstream,
+    host: &NodeSection,
+    earlier: &mut EarlierAddresses,
+) -> Result<Duration, AddressError> {
+    let rows = catalog.part(&host.name, &Part::default()).await?;
     let known = rows.node().map_err(|error| CatalogError::Failed(error.into()))?;
-    // The leader registers a host that has just joined.
-    let Some(known) = known.map(|row| row.value) else { return Ok(()) };
-    let Some(address) = new_address(known.address, upstream.server()) else { return Ok(()) };
+    let Some(known) = known.map(|row| row.value) else { return Ok(SETTLE_DELAY) };
+    let own = local::permanent_addresses();
+    let chosen = match &host.address {
+        Some(choice) => Some(choice.select(&own).ok_or_else(|| AddressError::NoMatch(choice.clone()))?),
+        None => earlier.select(known.address.parse().ok(), &own),
+    };
+    let address = chosen.map(|ip| ip.to_string()).or_else(|| new_address(known.address, upstream.server()));
+    let Some(address) = address.filter(|address| address != known.address) else { return Ok(LOOK) };
     let node = Node { address: &address, ..known.clone() };
-    catalog.write(&CatalogWrite::Register(Registration { node, ..Registration::default() })).await?;
+    let write = CatalogWrite::Register(Registration { node, ..Registration::default() });
+    match chosen {
+        Some(ip) => catalog.write_chosen_address(&write).await.map_err(|error| match error {
+            CatalogError::Failed(_) => AddressError::Catalog(error),
+            CatalogError::Refused(_) | CatalogError::Denied { .. } => AddressError::Refused(ip, error),
+        })?,
+        None => catalog.write(&write).await.map(drop)?,
+    }
     tracing::info!(address, before = known.address, "this host has a new address");
-    Ok(())
+    Ok(SETTLE_DELAY)
 }
 
 /// Returns the address from which this host reaches its server; `None`: it still has the known one.
@@ -50,4 +112,20 @@ fn new_address(known: &str, server: Option<String>) -> Option<String> {
     let servers: Vec<String> = server.into_iter().collect();
     let now: SocketAddr = local::advertised_again(&before.to_string(), any, &servers).parse().ok()?;
     (now.ip() != ip).then(|| now.ip().to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_leaves_a_floating_address_when_its_own_is_back() {
+        let [usual, floating] = [7, 100].map(|last| IpAddr::from([10, 0, 0, last]));
+        let both = [floating, usual].map(|ip| ("eth0".to_owned(), ip));
+        let mut earlier = EarlierAddresses::default();
+        assert_eq!(earlier.select(Some(usual), &both), Some(usual));
+        assert_eq!(earlier.select(Some(usual), &both[..1]), None);
+        assert_eq!(earlier.select(Some(floating), &both[..1]), Some(floating));
+        assert_eq!(earlier.select(Some(floating), &both), Some(usual));
+    }
 }

@@ -290,6 +290,14 @@ impl RemoteCatalog {
         self.ask(Method::POST, &path, Vec::new()).await.map(drop)
     }
 
+    /// Writes the row of this host with an address that need not be that of its connection. The new row arrives like a change of the leader.
+    pub(super) async fn write_chosen_address(&self, write: &CatalogWrite<'_>) -> Result<(), CatalogError> {
+        self.upstream.no_copy().get_or_try_init(|| self.confirm()).await?;
+        let mut command = Vec::new();
+        write.encode(&mut command);
+        self.ask(Method::PUT, "/v1/internal/agent/write?chosen", command).await.map(drop)
+    }
+
     fn subscribe(&self) -> Box<dyn Changes> {
         Box::new(RowChanges(self.rows.subscribe()))
     }

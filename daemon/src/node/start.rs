@@ -323,6 +323,7 @@ impl Member {
             datacenter: config.http.datacenter.clone(),
         };
         let duties = build::duties(config, &parts, metrics, issuer, liveness);
+        let address = duties.address.clone();
         duties::begin(duties, config, &work.tasks, &work.stop);
         if consensus.identity().epoch > 0 {
             let local = build::local(config, Some(consensus.identity()));
@@ -336,6 +337,7 @@ impl Member {
             issuer: issuer.clone(),
             agents: liveness.clone(),
             refusals: open.access.refusals().clone(),
+            address,
             clock: *clock,
             datacenter: config.http.datacenter.clone(),
         };
@@ -386,6 +388,7 @@ impl Member {
             liveness,
             agent_dns,
             session_ttl_min: config.cluster.session_ttl_min,
+            pending: build::pending(&config, &agent),
             lobby: lobby.clone(),
         };
         let requests = opening::Http { begin, agent, cluster, threads, stop: http.stop.clone() };

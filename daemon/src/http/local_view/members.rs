@@ -3,6 +3,7 @@
 use crate::http::config::Host;
 use crate::http::context::Context;
 use crate::http::protocol::error::ApiError;
+use crate::http::servers::PEER_ADDRESS_TAG;
 use crate::leader::CONSUL_VERSION;
 use crate::raft::{Consistency, Role, node_uuid};
 use crate::raft_types::NodeInfo;
@@ -43,6 +44,18 @@ fn member(context: &Context, id: u64, info: &NodeInfo) -> AgentMember {
     }
 }
 
+/// Gives a member its address in the catalog, which clients use for their own services. A different one for other nodes becomes a tag.
+fn with_catalog_address(mut member: AgentMember, view: &View) -> Result<AgentMember, ApiError> {
+    if let Some(node) = view.node(&member.name)?.map(|row| row.value)
+        && node.address != member.addr
+        && member.tags.get("id").is_some_and(|id| id == node.id)
+    {
+        let of_peer = std::mem::replace(&mut member.addr, node.address.to_owned());
+        member.tags.insert(PEER_ADDRESS_TAG.to_owned(), of_peer);
+    }
+    Ok(member)
+}
+
 /// Describes this host as Consul's agent describes itself. `node`: its row in the catalog.
 pub(crate) fn described(host: &Host, is_server: bool, member: AgentMember, stats: Stats, node: &Node<'_>) -> AgentSelf {
     let meta = node.meta.iter().flatten();
@@ -69,7 +82,7 @@ pub(super) fn own(context: &Context) -> Result<AgentSelf, ApiError> {
     let member = member(context, consensus.identity().node_id, &consensus.status().node.info);
     let view = consensus.state().view()?;
     let node = view.node(&context.host.node_name)?.map(|row| row.value).unwrap_or_default();
-    Ok(described(&context.host, true, member, stats(context)?, &node))
+    Ok(described(&context.host, true, with_catalog_address(member, &view)?, stats(context)?, &node))
 }
 
 /// Counts the services and checks that are registered on this host.
@@ -158,7 +171,7 @@ fn agent(context: &Context, view: &View, host: &AgentHost<'_>) -> Result<AgentMe
 pub(super) async fn all(context: &Context) -> Result<Vec<AgentMember>, ApiError> {
     let view = context.view(Consistency::Stale).await?;
     let members = context.cluster.consensus.status().members.into_iter().map(|known| {
-        let member = member(context, known.peer.id, &known.peer.info);
+        let member = with_catalog_address(member(context, known.peer.id, &known.peer.info), &view)?;
         Ok(AgentMember { status: member_status(&view, &member.name)?, ..member })
     });
     let hosts = view.agent_hosts()?;

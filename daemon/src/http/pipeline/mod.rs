@@ -26,7 +26,6 @@ use crate::http::read::large::{PIECE_BYTES, Workers};
 use crate::http::rights;
 use crate::http::route::{Acl, DC, Errors, Handler, Method as RouteMethod, Reads, Route, Writes};
 use crate::http::router::{self, Found, Names, ROUTES};
-use crate::http::routes::agent::change;
 use crate::http::routes::cluster::entry;
 use crate::http::routes::issuer;
 use crate::raft::Contact;
@@ -372,10 +371,7 @@ async fn admitted(
             Err(ApiError::forbidden("only the host itself answers requests about it"))
         }
         Handler::Agent(answer) => answer(context.of_agent(), request, body).await,
-        Handler::Change => {
-            let changes = change::read(request, body).await?;
-            change::make(context.of_agent(), request, &changes).await
-        }
+        Handler::Change => Box::pin(postpone::answer(context, request, body)).await,
         Handler::Process(answer) => answer(NodeState::Member(context), request),
     }?;
     context.admit_answer(route, request, admitted)?;

@@ -1,23 +1,26 @@
-//! Changes of the services and checks of a host without a server. While no server can take them, they are stored and acknowledged. They are
-//! made as soon as a server answers.
+//! Changes of the services and checks of this host, on servers and agents alike. While no leader can take them, they are stored and
+//! acknowledged. They are made as soon as there is one.
 
 use crate::acl::Caller;
+use crate::clock::Timestamp;
 use crate::http::change::Change;
-use crate::http::context::{AgentNode, ApiRequest};
+use crate::http::context::{AgentNode, ApiRequest, Context};
+use crate::http::local_view::rights::RightsChecker;
 use crate::http::protocol::client::{Client, Process};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::{self, name};
 use crate::http::protocol::query::{QueryString, ReadOptions};
 use crate::http::protocol::upload::Upload;
-use crate::http::proxy::pending::{NotStored, PendingChange};
+use crate::http::proxy::pending::{NotStored, PendingChange, PendingChanges};
 use crate::http::proxy::relay::has_leader;
 use crate::http::rights;
 use crate::http::routes::agent::change;
-use crate::http::servers::HostChange;
+use crate::http::servers::{AgentContext, Answer, HostChange};
+use crate::raft::Consistency;
 use crate::telemetry::chain;
 use crate::upstream::{self, Reach};
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use hyper::header::{HeaderMap, HeaderValue};
 use hyper::{Method, Uri};
 use konsul_api::headers::TOKEN;
@@ -29,14 +32,87 @@ use tokio::time::{sleep, timeout};
 const PAUSE: Duration = Duration::from_secs(1);
 /// A running check learns of a report within this time, which does not include writing it to the catalog.
 const REPORT_MAX: Duration = Duration::from_millis(500);
+/// For this time after a server has lost its leader, a request waits for the election. Later ones are stored at once.
+const ELECTION_MAX: Duration = Duration::from_secs(5);
+
+/// The steps that differ between a server and an agent.
+pub(crate) trait Postpones: Sync {
+    fn context(&self) -> AgentContext<'_>;
+
+    fn pending(&self) -> &PendingChanges;
+
+    /// Returns whether it is worth trying a change while its client waits.
+    fn may_write_now(&self) -> bool;
+
+    /// Returns whether the stored changes can be made now.
+    fn finds_leader(&self) -> BoxFuture<'_, bool>;
+
+    /// Refuses a client by its last known permissions. Returns whether they are known.
+    fn authorize<'a>(&'a self, request: &'a ApiRequest<'a>, changes: &'a [HostChange<'a>]) -> Answer<'a, bool>;
+}
+
+impl Postpones for AgentNode {
+    fn context(&self) -> AgentContext<'_> {
+        self.of_agent()
+    }
+
+    fn pending(&self) -> &PendingChanges {
+        &self.pending
+    }
+
+    fn may_write_now(&self) -> bool {
+        expects_leader(self) && self.upstream.no_copy().initialized()
+    }
+
+    fn finds_leader(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move { expects_leader(self) || finds_server(self).await })
+    }
+
+    fn authorize<'a>(&'a self, request: &'a ApiRequest<'a>, changes: &'a [HostChange<'a>]) -> Answer<'a, bool> {
+        Box::pin(self.judge(request, changes))
+    }
+}
+
+impl Postpones for Context {
+    fn context(&self) -> AgentContext<'_> {
+        self.of_agent()
+    }
+
+    fn pending(&self) -> &PendingChanges {
+        &self.cluster.pending
+    }
+
+    fn may_write_now(&self) -> bool {
+        let contact = self.contact();
+        let uptime = || self.host.clock.now().since(Timestamp::from_start(Duration::ZERO));
+        contact.known_leader || contact.since_heard.unwrap_or_else(uptime) < ELECTION_MAX
+    }
+
+    fn finds_leader(&self) -> BoxFuture<'_, bool> {
+        // The permit also brings the state up to date, by which the changes are authorized and their rows are found.
+        Box::pin(async move { self.contact().known_leader && self.view(Consistency::Leader).await.is_ok() })
+    }
+
+    fn authorize<'a>(&'a self, request: &'a ApiRequest<'a>, changes: &'a [HostChange<'a>]) -> Answer<'a, bool> {
+        Box::pin(async move {
+            // A fenced server gets no view, and must not acknowledge anything.
+            let rows = self.view(Consistency::Stale).await?;
+            let guard = self.cluster.access.guard(request.asker, &rows)?;
+            if !guard.is_open() {
+                RightsChecker { guard, rows, host: &self.host.node_name }.check(changes)?;
+            }
+            Ok(true)
+        })
+    }
+}
 
 /// Makes the changes that a request describes. If no server can take them, they wait.
-pub(super) async fn answer(agent: &AgentNode, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
+pub(super) async fn answer(node: &impl Postpones, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let changes = change::read(request, body).await?;
     // Older changes of the same service come first.
-    let others_wait = !agent.pending.is_empty();
-    let now = || change::make(agent.of_agent(), request, &changes);
-    let answered = if !others_wait && expects_leader(agent) && agent.upstream.no_copy().initialized() {
+    let others_wait = !node.pending().is_empty();
+    let now = || change::make(node.context(), request, &changes);
+    let answered = if !others_wait && node.may_write_now() {
         Some(now().await)
     } else if let [Change::Report { .. }] = changes[..] {
         // Otherwise the time limit of a running check would expire during the outage.
@@ -50,12 +126,12 @@ pub(super) async fn answer(agent: &AgentNode, request: &ApiRequest<'_>, body: Up
         Some(_) | None => {}
     }
     let wanted: Vec<HostChange<'_>> = changes.iter().map(HostChange::Requested).collect();
-    let is_judged = agent.judge(request, &wanted).await?;
+    let is_judged = node.authorize(request, &wanted).await?;
     let token = rights::token(&request.query, request.headers);
     let token = token.map(|token| String::from_utf8_lossy(token).into_owned());
     let is_local = matches!(request.client, Client::Local(_));
     let pending = changes.into_iter().map(|change| PendingChange { change, token: token.clone(), is_local, is_judged });
-    if let Err(error) = agent.pending.add(pending.collect()).await {
+    if let Err(error) = node.pending().add(pending.collect()).await {
         if let NotStored::File(_) = error {
             tracing::warn!(error = chain(&error), "a change was refused: no server answers, and it was not stored");
         }
@@ -75,21 +151,21 @@ fn expects_leader(agent: &AgentNode) -> bool {
 }
 
 /// Makes the changes that wait, whenever a server answers, until this future is dropped.
-pub(crate) async fn make_pending(agent: &AgentNode) {
+pub(crate) async fn make_pending(node: &impl Postpones) {
     loop {
-        let mut changes = agent.pending.first().await;
+        let mut changes = node.pending().first().await;
         let count = changes.len();
-        if !expects_leader(agent) && !finds_server(agent).await {
+        if !node.finds_leader().await {
             changes.clear();
         } else {
-            let are_settled = join_all(changes.iter().map(|change| settle(agent, change))).await;
+            let are_settled = join_all(changes.iter().map(|change| settle(node, change))).await;
             // Those without a result are repeated, which has no other effect.
             let mut are_settled = are_settled.into_iter();
             changes.retain(|_| are_settled.next() == Some(true));
         }
         let is_complete = changes.len() == count;
         if !changes.is_empty() {
-            agent.pending.finish(changes).await;
+            node.pending().finish(changes).await;
         }
         if !is_complete {
             sleep(PAUSE.mul_f64(rand::random_range(0.75..1.25))).await;
@@ -98,10 +174,10 @@ pub(crate) async fn make_pending(agent: &AgentNode) {
 }
 
 /// Makes a change. Returns `false` if it has to be repeated, because no server has decided on it.
-async fn settle(agent: &AgentNode, pending: &PendingChange) -> bool {
-    match make(agent, pending).await {
+async fn settle(node: &impl Postpones, pending: &PendingChange) -> bool {
+    match make(node, pending).await {
         Ok(_) => true,
-        Err(error) if error.may_succeed_later() => false,
+        Err(error) if error.may_succeed_later() || error.is_unavailable() => false,
         Err(error) => {
             let subject = pending.change.to_string();
             tracing::warn!(
@@ -128,7 +204,7 @@ async fn finds_server(agent: &AgentNode) -> bool {
 }
 
 /// Makes a change as if its client requested it now.
-async fn make(agent: &AgentNode, pending: &PendingChange) -> ApiResult {
+async fn make(node: &impl Postpones, pending: &PendingChange) -> ApiResult {
     let client = if pending.is_local {
         Client::Local(Process { uid: 0, gid: 0, pid: None })
     } else {
@@ -147,9 +223,9 @@ async fn make(agent: &AgentNode, pending: &PendingChange) -> ApiResult {
         headers: &headers,
         rest: b"",
         query,
-        datacenter: &agent.host.datacenter.name(),
-        node_name: &agent.host.node_name,
+        datacenter: &node.context().host.datacenter.name(),
+        node_name: &node.context().host.node_name,
         options: ReadOptions::default(),
     };
-    change::make(agent.of_agent(), &request, std::slice::from_ref(&pending.change)).await
+    change::make(node.context(), &request, std::slice::from_ref(&pending.change)).await
 }

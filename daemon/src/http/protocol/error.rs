@@ -273,6 +273,11 @@ impl ApiError {
         self.status() == StatusCode::GATEWAY_TIMEOUT || self.lacks_leader()
     }
 
+    /// Returns whether the cause is the present condition of this node, such as overload or a stop, and not the request.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        [StatusCode::SERVICE_UNAVAILABLE, StatusCode::TOO_MANY_REQUESTS].contains(&self.status())
+    }
+
     /// Returns whether there was no leader, or a host without a server did not reach one.
     pub(crate) fn lacks_leader(&self) -> bool {
         matches!(self, ApiError::Read(ReadError::NoLeader { .. }) | ApiError::Propose(NotCommitted::NoLeader { .. }))

@@ -125,12 +125,13 @@ pub async fn serve(
     shutdown: CancellationToken,
 ) {
     let server = Server::new(Backend::Node { waiting, context: SetOnce::new() }, &shutdown);
-    let counting = Box::pin(shutdown.run_until_cancelled(async {
+    let background = Box::pin(shutdown.run_until_cancelled(async {
         if let Backend::Node { context, .. } = &server.backend {
-            pipeline::count_problems(context.wait().await).await;
+            let context = context.wait().await;
+            tokio::join!(pipeline::count_problems(context), pipeline::make_pending(context));
         }
     }));
-    tokio::join!(run(listeners, server.clone(), member, shutdown.clone()), counting);
+    tokio::join!(run(listeners, server.clone(), member, shutdown.clone()), background);
 }
 
 /// Serves the clients of a host without a server in the same way.

@@ -7,7 +7,7 @@ use crate::http::filter::{Budget, Filter, MATCHING_MAX, MEMBER};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::headers::nothing;
 use crate::http::protocol::query::parse_bool;
-use crate::http::servers::AgentContext;
+use crate::http::servers::{AgentContext, PEER_ADDRESS_TAG};
 use konsul_api::agent::AgentMember;
 
 /// Reloads the configuration, like SIGHUP. Invalid settings are returned as an error; the valid ones take effect.
@@ -25,9 +25,10 @@ pub(super) async fn leave(context: AgentContext<'_>, request: &ApiRequest<'_>) -
 /// Succeeds if the address or name belongs to a member, because all members know each other already. A new node joins with a token instead.
 pub(super) async fn join(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let wanted = String::from_utf8_lossy(request.rest);
-    let is_wanted = |AgentMember { name, addr, port, .. }: &AgentMember| {
+    let is_wanted = |AgentMember { name, addr, port, tags, .. }: &AgentMember| {
         let host = wanted.strip_suffix(&format!(":{port}")).unwrap_or(&wanted);
-        *name == wanted || *addr == wanted || addr == host.trim_matches(['[', ']'])
+        let mut addresses = std::iter::once(addr).chain(tags.get(PEER_ADDRESS_TAG));
+        *name == wanted || addresses.any(|addr| *addr == wanted || addr == host.trim_matches(['[', ']']))
     };
     if context.servers.members(request).await?.iter().any(is_wanted) {
         return Ok(nothing());

@@ -23,7 +23,7 @@ pub(crate) const ROUTES: &[Route] = &[
         .params(&[PROCESS, AGE])
         .handler(Handler::Member(|context, request, _| Box::pin(rows::first(context, request)))),
     route(Method::Put, "/v1/internal/agent/write", "Change the services and checks of the host")
-        .params(&[SINCE])
+        .params(&[SINCE, CHOSEN])
         .body(RequestBody::Bytes { about: "A command of the log that changes the catalog." })
         .handler(Handler::Member(|context, request, body| Box::pin(rows::write(context, request, body)))),
     route(Method::Get, "/v1/internal/agent/rights", "Read the permissions of a client of the host")
@@ -57,6 +57,8 @@ pub(crate) const ROUTES: &[Route] = &[
 ];
 
 const HASH: Param = Param::new("hash", "The hash of the rows that the host has.");
+const CHOSEN: Param =
+    Param::new("chosen", "The host has chosen its address, which may differ from that of the connection.");
 const SINCE: Param =
     Param::new("since", "Return only the rows that have changed after this index, the newest one that the host has.");
 const CONTACTS: Param =

@@ -3,6 +3,7 @@
 use crate::acl::{Caller, Missing, Principal};
 use crate::checks::{rows_hash, subscribe};
 use crate::cluster::agent_copies::AgentProcess;
+use crate::cluster::catalog_address::is_of_one_host;
 use crate::cluster::identity::Authority;
 use crate::http::agent_contacts::{CONNECTIONS_PER_HOST_MAX, Contacts};
 use crate::http::context::{ApiRequest, Context};
@@ -158,7 +159,10 @@ pub(super) async fn write(context: &Context, request: &ApiRequest<'_>, body: Upl
     };
     own_node::wait(context, host).await?;
     let view = consensus.state().view()?;
-    let known = view.node(host)?.map(|row| moved(row.value, &write, request.client.address()));
+    // Behind NAT, a host that has not chosen its address proposes one that other hosts cannot reach.
+    let from = request.client.address().map(|from| from.to_canonical());
+    let is_allowed = |ip| from == Some(ip) || (request.query.has("chosen") && is_of_one_host(ip));
+    let known = view.node(host)?.map(|row| moved(row.value, &write, is_allowed));
     if !may_write(host, known.as_ref(), &write) {
         return Err(ApiError::forbidden("a host may only change its own services and checks, and not its identity"));
     }
@@ -192,12 +196,10 @@ fn check_role(view: &View, datacenter: &str, service: &str) -> Result<(), ApiErr
     Err(ApiError::DeniedByServer { text, missing: Some(missing.to_string()) })
 }
 
-/// Returns the row of a host, with the new address in the write if the host sent it from that address.
-fn moved<'n>(known: Node<'n>, write: &CatalogWrite<'n>, from: Option<IpAddr>) -> Node<'n> {
+/// Returns the row of a host, with the new address in the write if the host may have it.
+fn moved<'n>(known: Node<'n>, write: &CatalogWrite<'n>, is_allowed: impl Fn(IpAddr) -> bool) -> Node<'n> {
     match write {
-        CatalogWrite::Register(wanted)
-            if from.is_some_and(|from| wanted.node.address.parse() == Ok(from.to_canonical())) =>
-        {
+        CatalogWrite::Register(wanted) if wanted.node.address.parse().is_ok_and(is_allowed) => {
             Node { address: wanted.node.address, ..known }
         }
         _ => known,

@@ -58,7 +58,9 @@ fn member_ready(context: &Context, request: &ApiRequest<'_>) -> Response<Body> {
         reasons.push(STOPPING.to_owned());
     }
     reasons.extend(context.cluster.certificates.not_ready());
-    health(request, reasons, context.cluster.certificates.warnings())
+    let mut warnings = context.cluster.certificates.warnings();
+    warnings.extend(context.cluster.pending.described());
+    health(request, reasons, warnings)
 }
 
 fn health(request: &ApiRequest<'_>, reasons: Vec<String>, warnings: Vec<String>) -> Response<Body> {

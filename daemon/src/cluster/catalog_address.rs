@@ -1,0 +1,210 @@
+//! The address of a host in the catalog, which may differ from the one that other nodes connect to.
+//!
+//! The leader asks each member for it. A member does not write it itself, because a leader up to 0.4.0 would undo each such write.
+
+use super::local;
+use crate::raft::Consensus;
+use bytes::Bytes;
+use ipnet::IpNet;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+/// The request for the address, and the first byte of the response. It differs from that of all other requests between members.
+pub const MARK: u8 = b'h';
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit of the member, which may have to wait for its resolver.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(8);
+/// The limit of Linux.
+const INTERFACE_BYTES_MAX: usize = 15;
+
+/// The value of `node.address`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AddressChoice {
+    /// The host need not have it, as behind NAT.
+    Fixed(IpAddr),
+    Network(IpNet),
+    Interface(String),
+}
+
+impl AddressChoice {
+    pub fn parse(text: &str) -> Option<AddressChoice> {
+        if let Ok(ip) = text.parse::<IpAddr>() {
+            return is_of_one_host(ip.to_canonical()).then(|| AddressChoice::Fixed(ip.to_canonical()));
+        }
+        if let Ok(network) = text.parse() {
+            return Some(AddressChoice::Network(network));
+        }
+        // Only the number of a VLAN or an alias may follow the name, so that a domain is not taken for an interface.
+        let (name, number) = text.split_once(['.', ':']).unwrap_or((text, "0"));
+        let is_name = name.starts_with(|first: char| first.is_ascii_alphabetic())
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+        let is_interface = is_name && number.parse::<u16>().is_ok() && text.len() <= INTERFACE_BYTES_MAX;
+        is_interface.then(|| AddressChoice::Interface(text.to_owned()))
+    }
+
+    /// Selects among the addresses of a host: the first that matches, and IPv4 before IPv6.
+    pub fn select(&self, own: &[(String, IpAddr)]) -> Option<IpAddr> {
+        let first = |matches: &dyn Fn(&str, &IpAddr) -> bool| {
+            own.iter().filter(|(name, ip)| matches(name, ip)).map(|(_, ip)| *ip).min_by_key(IpAddr::is_ipv6)
+        };
+        match self {
+            AddressChoice::Fixed(ip) => Some(*ip),
+            AddressChoice::Network(network) => {
+                first(&|_, ip| network.contains(ip) && ip.is_loopback() == network.addr().is_loopback())
+            }
+            AddressChoice::Interface(wanted) => first(&|name, _| name == wanted),
+        }
+    }
+}
+
+impl fmt::Display for AddressChoice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            AddressChoice::Fixed(ip) => ip.fmt(f),
+            AddressChoice::Network(network) => network.fmt(f),
+            AddressChoice::Interface(name) => name.fmt(f),
+        }
+    }
+}
+
+/// Returns whether clients could connect to this address.
+pub fn is_of_one_host(ip: IpAddr) -> bool {
+    !ip.is_unspecified() && !ip.is_multicast()
+}
+
+/// The address that a member wants to have in the catalog.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WantedAddress {
+    /// The one that other nodes connect to.
+    OfPeer,
+    Own(IpAddr),
+    /// The member does not respond, or cannot determine it now. The catalog keeps the present one.
+    Unknown,
+}
+
+impl WantedAddress {
+    pub fn encode(self) -> Bytes {
+        match self {
+            WantedAddress::OfPeer => Bytes::new(),
+            WantedAddress::Own(ip) => [&[MARK], ip.to_string().as_bytes()].concat().into(),
+            WantedAddress::Unknown => Bytes::from_static(&[MARK]),
+        }
+    }
+
+    /// Reads a response. Those of versions up to 0.4.0 have no mark.
+    fn decode(response: &[u8]) -> WantedAddress {
+        let Some(text) = response.strip_prefix(&[MARK]) else { return WantedAddress::OfPeer };
+        String::from_utf8_lossy(text).parse().map_or(WantedAddress::Unknown, WantedAddress::Own)
+    }
+}
+
+/// Determines the address of this member. Cheap to clone.
+#[derive(Clone)]
+pub struct OwnAddress {
+    consensus: Consensus,
+    choice: Option<AddressChoice>,
+    /// The value of `peer.listen`.
+    listen: SocketAddr,
+    /// Whether the last lookup has failed. Locked during a lookup, so that a resolver that hangs occupies only one thread.
+    has_failed: Arc<Mutex<bool>>,
+}
+
+impl OwnAddress {
+    pub fn new(consensus: Consensus, choice: Option<AddressChoice>, listen: SocketAddr) -> OwnAddress {
+        OwnAddress { consensus, choice, listen, has_failed: Arc::default() }
+    }
+
+    /// Returns the address that this member wants.
+    pub async fn wanted(&self) -> WantedAddress {
+        let advertised = self.consensus.status().node.info.address().to_owned();
+        if self.choice.is_none() && advertised.parse::<SocketAddr>().is_ok() {
+            return WantedAddress::OfPeer;
+        }
+        let Ok(mut has_failed) = Arc::clone(&self.has_failed).try_lock_owned() else { return WantedAddress::Unknown };
+        let OwnAddress { choice, listen, .. } = self.clone();
+        let lookup = spawn_blocking(move || {
+            let found = match &choice {
+                Some(choice) => choice.select(&local::permanent_addresses()),
+                None => resolve(&advertised, listen),
+            };
+            if !std::mem::replace(&mut *has_failed, found.is_none()) && found.is_none() {
+                let sought = choice.map_or(advertised, |choice| choice.to_string());
+                tracing::warn!(
+                    sought,
+                    "this host finds no IP address for the catalog, and keeps its present one; check node.address"
+                );
+            }
+            found
+        });
+        let found = timeout(LOOKUP_TIMEOUT, lookup).await.ok().and_then(Result::ok).flatten();
+        found.map_or(WantedAddress::Unknown, WantedAddress::Own)
+    }
+
+    /// Returns the address that the member with this id wants.
+    pub async fn of_member(&self, id: u64) -> WantedAddress {
+        if id == self.consensus.identity().node_id {
+            return self.wanted().await;
+        }
+        let Some(peer) = self.consensus.member(id) else { return WantedAddress::Unknown };
+        let response = self.consensus.ask_member(&peer, &[MARK], RESPONSE_TIMEOUT).await;
+        response.map_or(WantedAddress::Unknown, |response| WantedAddress::decode(&response))
+    }
+}
+
+/// Resolves the `name:port` of this host. The result does not depend on the order of the records.
+fn resolve(advertised: &str, listen: SocketAddr) -> Option<IpAddr> {
+    let name = advertised.rsplit_once(':').map_or(advertised, |(name, _port)| name);
+    let found = (name, 0).to_socket_addrs().ok()?.map(|address| address.ip());
+    let ip = found.min_by_key(|ip| (ip.is_loopback(), *ip != listen.ip(), *ip))?;
+    if !ip.is_loopback() || name == "localhost" {
+        return Some(ip);
+    }
+    // Debian's /etc/hosts gives the name of the host the address 127.0.1.1, which other hosts cannot use.
+    local::advertised(None, listen, None).ok()?.parse().ok().as_ref().map(SocketAddr::ip)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_given_or_selected_by_interface_or_network() {
+        let own = [
+            ("lo", "127.0.0.1"),
+            ("eth0", "fd00::7"),
+            ("eth0", "10.0.0.7"),
+            ("eth0", "10.0.0.2"),
+            ("eth0.5", "10.5.0.7"),
+        ];
+        let own = own.map(|(name, ip)| (name.to_owned(), ip.parse().unwrap()));
+        for (text, expected) in [
+            ("192.0.2.1", Some("192.0.2.1")),
+            ("eth0", Some("10.0.0.7")),
+            ("eth0.5", Some("10.5.0.7")),
+            ("10.5.0.0/16", Some("10.5.0.7")),
+            ("0.0.0.0/0", Some("10.0.0.7")),
+            ("fd00::/8", Some("fd00::7")),
+            ("wg0", None),
+            ("172.16.0.0/12", None),
+        ] {
+            let selected = AddressChoice::parse(text).unwrap().select(&own);
+            assert_eq!(selected, expected.map(|ip| ip.parse().unwrap()), "{text}");
+        }
+        for text in ["", "0.0.0.0", "::", "224.0.0.1", "10.0.0.7:8300", "10.0.0", "10.0.0.0/33", "n1.example.net"] {
+            assert_eq!(AddressChoice::parse(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_member_of_an_earlier_version_has_its_peer_address() {
+        for wanted in [WantedAddress::OfPeer, WantedAddress::Unknown, WantedAddress::Own([10, 0, 0, 7].into())] {
+            assert_eq!(WantedAddress::decode(&wanted.encode()), wanted);
+        }
+        assert_eq!(WantedAddress::decode(b"\x01\x07unknown request"), WantedAddress::OfPeer);
+    }
+}
