@@ -131,3 +131,27 @@ fn an_agent_changes_to_a_server_that_has_a_leader() {
         so(reply.is_true(), reply.to_string())
     });
 }
+
+#[test]
+fn a_server_without_a_leader_queues_changes_like_an_agent() {
+    let cluster = agents(3, 0);
+    let (server, others) = cluster.nodes.split_first().unwrap();
+    cluster.wait_healthy();
+    let root = konsulctl::done(server, "acl enable --anonymous none");
+    assert_eq!(ask(server, &root, "PUT /v1/agent/service/register", r#"{"Name":"old"}"#).status, 200);
+    others.iter().for_each(Node::kill9);
+    for (line, body) in [("register", r#"{"Name":"new"}"#), ("deregister/old", "")] {
+        let line = format!("PUT /v1/agent/service/{line}");
+        let reply = ask(server, &root, &line, body);
+        assert_eq!((reply.status, reply.header("x-konsul-pending")), (200, Some("1")), "{line}: {reply}");
+        for token in ["", "unknown"] {
+            assert_eq!(ask(server, token, &line, body).status, 403, "{line}");
+        }
+    }
+    assert!(server.get("/health/ready").unwrap().text().contains("wait for a server: 2"));
+    server.kill9();
+    cluster.nodes.iter().for_each(Node::start);
+    wait_until("no change waits", || so(!server.data_dir.join("pending.json").exists(), "the file still exists"));
+    let services: Value = ask(server, &root, "GET /v1/agent/services", "").json();
+    assert_eq!(services.as_object().unwrap().keys().collect::<Vec<_>>(), ["new"]);
+}

@@ -1,7 +1,7 @@
 //! The cluster decides by its own records who owns the name of a host, and what its identity, address and health are.
 
 use crate::support::agents::use_token_file;
-use crate::support::agents::{agents, join, register, servers, token_of, wait_status};
+use crate::support::agents::{addresses, agents, join, register, servers, token_of, wait_ready, wait_status};
 use crate::support::ask;
 use crate::support::wait::so;
 use crate::support::{Node, konsulctl, wait_until};
@@ -90,5 +90,42 @@ fn a_second_host_with_the_name_of_an_agent_does_not_take_over_while_that_one_res
     wait_until("the first host has its service", || {
         let found: Vec<Value> = server.get("/v1/health/service/db?passing").unwrap().json();
         so(found.len() == 1, format!("{found:?}"))
+    });
+}
+
+#[test]
+fn servers_and_agents_have_their_configured_address() {
+    let cluster = agents(3, 1);
+    let [server, agent] = [&cluster.nodes[cluster.followers()[0]], &cluster.spare[0]];
+    let wait_for = |host: &Node, address: &str| {
+        wait_until(&format!("{} has {address}", host.name), || {
+            let found = addresses(agent, &format!("{}.node.consul.", host.name))?;
+            so(found == [address], format!("{found:?}"))?;
+            let own = host.get("/v1/agent/self").map_err(|error| error.to_string())?;
+            so(own.status == 200 && own.json::<Value>()["Member"]["Addr"] == address, own.to_string())
+        });
+    };
+    for (host, choice) in [(server, ELSEWHERE), (agent, "10.0.0.6")] {
+        host.terminate();
+        host.replace_in_config("[node]\n", &format!("[node]\naddress = \"{choice}\"\n"));
+        host.start();
+        wait_ready(host);
+    }
+    wait_for(server, ELSEWHERE);
+    wait_for(agent, "10.0.0.6");
+    assert_eq!(ask(server, "", &format!("PUT /v1/agent/join/{}", server.http.ip()), "").status, 200);
+}
+
+#[test]
+fn the_name_that_a_server_advertises_is_resolved() {
+    let cluster = servers(1, 0);
+    let server = &cluster.nodes[0];
+    server.terminate();
+    server.replace_in_config("[peer]\n", "[peer]\nadvertise = \"localhost:8300\"\n");
+    server.start();
+    wait_ready(server);
+    wait_until("the catalog has an IP address", || {
+        let address = address_of(server, &server.name);
+        so(address == "127.0.0.1", address.to_string())
     });
 }
