@@ -33,7 +33,7 @@ use std::{
     io,
     path::PathBuf,
     sync::{
-        Mutex,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::{Duration, Instant, SystemTime},
@@ -49,6 +49,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 const FILE_CHUNK: usize = 64 * 1024;
 
 type Body = UnsyncBoxBody<Bytes, io::Error>;
+/// Returns the reason if the process that has the port must not get requests.
+type PortGuard = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 
 /// The body of a request.
 #[derive(Debug, Clone)]
@@ -154,6 +156,7 @@ pub(crate) struct Client {
     timeout: Duration,
     /// Sent in place of the configured token.
     token: Option<HeaderValue>,
+    guard: Option<PortGuard>,
     /// Whether each read accepts stale data.
     is_stale: bool,
     /// Idle connections: at most as many as there were requests at the same time.
@@ -178,6 +181,7 @@ impl Client {
             source: Source::Flag,
             timeout,
             token: None,
+            guard: None,
             is_stale: false,
             idle: Mutex::default(),
             reached: AtomicUsize::new(0),
@@ -198,6 +202,11 @@ impl Client {
         Self { token, ..self }
     }
 
+    /// Runs `guard` before and after each connection is opened, because the port may change hands in between.
+    pub(crate) fn guarded(self, guard: PortGuard) -> Self {
+        Self { guard: Some(guard), ..self }
+    }
+
     /// Adds `?stale` to each read, so that a server without a leader responds.
     pub(crate) fn stale(self) -> Self {
         Self { is_stale: true, ..self }
@@ -205,7 +214,7 @@ impl Client {
 
     /// Returns a client for these servers, some or all of the current ones.
     pub(crate) fn with(&self, servers: Vec<Server>, timeout: Duration) -> Self {
-        Self::new(servers, timeout.min(self.timeout)).named_by(self.source)
+        Self { guard: self.guard.clone(), source: self.source, ..Self::new(servers, timeout.min(self.timeout)) }
     }
 
     /// Returns a new client for the same servers. If none was configured, the default server is determined again.
@@ -367,7 +376,12 @@ impl Client {
         let mut attempts = Vec::new();
         for n in 0..self.servers.len() {
             let server = (first + n) % self.servers.len();
-            match open(&self.servers[server], CONNECT.min(self.timeout)).await {
+            let guard = || self.guard.as_ref().map_or(Ok(()), |guard| guard());
+            let opened = match guard() {
+                Ok(()) => open(&self.servers[server], CONNECT.min(self.timeout)).await,
+                Err(reason) => Err(reason),
+            };
+            match opened.and_then(|opened| guard().map(|()| opened)) {
                 Ok((sender, _driver)) => {
                     self.reached.store(server, Ordering::Relaxed);
                     return Ok(Connection { server, sender, _driver });

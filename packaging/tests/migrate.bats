@@ -87,6 +87,12 @@ leader_key() { manage GET kv/service/test/leader | jq --raw-output '.[0].Session
 
 watched_is() { [[ $(on 5 cat /opt/consul/watched) == consul*"$(printf %s "$1" | base64)"* ]]; }
 
+# is_on_standby HOST: returns whether Konsul refuses even a management token at its side port.
+is_on_standby() {
+  [[ $(ip netns exec "$HOSTS_NAME-$1" curl --silent --noproxy '*' --header "X-Consul-Token: $MANAGEMENT" \
+    http://127.0.0.1:18500/v1/kv/secret/a) == *"serves no clients"* ]]
+}
+
 is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migrate switch"* ]]; }
 
 @test "the plan changes nothing, and finds that nothing stays behind" {
@@ -135,6 +141,15 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   [[ $status -eq 3 && $output == *"check service:db on n5: critical in Consul, passing in Konsul"*"service-defaults web"*--accept-losses* ]]
   on 5 sh -c 'rm /srv/down && chmod 0755 /srv'
   manage DELETE config/service-defaults/web
+  is_on_standby 1
+  is_on_standby 5
+  # Another program in Consul's unit would be killed with it.
+  # shellcheck disable=SC2016 # expanded on the host
+  other=$(on 5 sh -c 'sleep 600 <&- >&- 2>&- 3>&- & echo $! | tee $(find /sys/fs/cgroup -path "*/consul.service/cgroup.procs")')
+  run on 1 konsulctl migrate switch --accept-losses
+  on 5 kill "$other"
+  echo "$output"
+  [[ $status -eq 3 && $output == *'on n5: consul.service: it also runs "sleep"'* ]]
   put_file 4 /etc/consul.d/more.hcl <<<'dns_config { only_passing = true }'
   run on 1 konsulctl migrate switch
   [[ $status -eq 3 && $output == *"on n4: the configuration of Consul has changed"* ]]
@@ -189,6 +204,12 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
 @test "the way back needs every host and a management token, and names a lock whose holder may not notice its end" {
   run on 1 konsulctl migrate back --without n5
   [[ $status -eq 3 && $output == *"n5 has to take part"* ]]
+  on 1 systemd-run --unit=squatter --socket-property=ListenStream=127.0.0.1:28500 true
+  run on 1 konsulctl migrate back
+  on 1 systemctl stop squatter.socket
+  echo "$output"
+  [[ $status -eq 3 && $output == *"on n1: the move needs the address 127.0.0.1:28500"* ]]
+  on 1 konsulctl migrate switch
   session=$(manage PUT session/create | jq --raw-output .ID)
   manage PUT "kv/unguarded?acquire=$session"
   manage DELETE "acl/token/$(api 1 "$MOVER" GET acl/token/self | jq --raw-output .AccessorID)"
@@ -243,10 +264,14 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   # Consul keeps its own lock indexes, and the indexes of what has not changed.
   clients_are_whole 'fencing|quiet|session'
   # Konsul keeps the keys, so it has to learn that a token is deleted.
-  aside() { ip netns exec "$HOSTS_NAME-1" curl --fail --noproxy '*' --header "X-Consul-Token: $LEGACY" http://127.0.0.1:18500/v1/kv/secret/a; }
-  aside
+  is_on_standby 1
+  is_on_standby 5
+  accessor=$(api 1 "$LEGACY" GET acl/token/self | jq --exit-status --raw-output .AccessorID)
+  copy() { curl --silent --noproxy '*' --unix-socket "/proc/$(init_of 1)/root/run/konsul/admin.sock" "http://localhost/v1/acl/token/$accessor"; }
+  is_deleted() { [[ $(copy) == *"ACL not found"* ]]; }
+  [[ $(copy) == *"$LEGACY"* ]]
   manage PUT "acl/destroy/$LEGACY"
-  wait_until "Konsul refuses the token" 100 eval '! aside'
+  wait_until "Konsul deletes the token" 100 is_deleted
   # Consul's agents overwrite the catalog every minute, and its leader removes unknown members.
   sleep $((end > SECONDS ? end - SECONDS : 0))
   has_services web db worker cache ipp smtp

@@ -51,7 +51,7 @@ const TLS_VARIABLES: [&str; 4] = ["CONSUL_CLIENT_CERT", "CONSUL_CLIENT_KEY", "KO
                   forms the cluster of Konsul, and prints a token. Then run it with this token on each other host. \
                   Servers become servers, and clients become agents. They have to reach the servers on port 18300.\n\n\
                   The command writes /etc/konsul/konsul.toml from Consul's configuration, starts Konsul on ports of \
-                  127.0.0.1 that clients do not use, and registers the services and checks of this host in it. Checks \
+                  127.0.0.1 where it refuses clients, and registers the services and checks of this host in it. Checks \
                   run in both systems from then on. Consul keeps running, and its data is not changed.\n\n\
                   Repeat it after a change of Consul's settings, or on a server for a new token.\n\n\
                   Examples:\n  sudo konsulctl migrate prepare --token-file consul.token\n  \
@@ -105,7 +105,7 @@ pub(super) async fn run(args: &Prepare, context: &Context) -> anyhow::Result<Exi
     }
     Record::within(START, konsul).await?;
     if begins {
-        Box::pin(begin(&consul, context)).await?;
+        Box::pin(begin(host, &consul, context)).await?;
     }
     Record::read(konsul).await?;
     systemctl(&["stop", "konsul-migrate.service"]).await?;
@@ -217,8 +217,8 @@ async fn install(setup: &Setup, konsul: &Client) -> anyhow::Result<()> {
     save(&Installation::path(), serde_json::to_vec_pretty(host)?, Readers::Root)
 }
 
-/// Gives the cluster Consul's access control, so that its side ports are no back door, and the state of the move.
-async fn begin(consul: &Client, context: &Context) -> anyhow::Result<()> {
+/// Gives the cluster Consul's access control, which this host keeps current, and the state of the move.
+async fn begin(host: &Installation, consul: &Client, context: &Context) -> anyhow::Result<()> {
     let konsul = &context.client;
     let mut record = Record::after(0, Duration::ZERO, konsul).await?;
     record.state.accessor = match consul.get::<Value>("/v1/acl/token/self").await {
@@ -229,6 +229,7 @@ async fn begin(consul: &Client, context: &Context) -> anyhow::Result<()> {
     if record.state.accessor.is_some() {
         Mirror::default().copy_to_konsul(consul, context, &DnsTokens::new()).await?;
     }
+    record.state.coordinator.clone_from(&host.name);
     if record.index == 0 {
         attempt::reserve_indexes(Raft::of(consul).await?.last_index + INDEX_LEAD, konsul).await?;
     }

@@ -72,7 +72,7 @@ pub(super) struct State {
     pub(super) step: Step,
     /// The number of the current or last attempt.
     pub(super) attempt: u64,
-    /// The server that conducts it.
+    /// The server that conducts it, and that copies access control until the switch.
     pub(super) coordinator: String,
     /// The accessor of a management token that both systems have; `None`: Consul has no access control.
     pub(super) accessor: Option<String>,

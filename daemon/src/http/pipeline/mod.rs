@@ -6,6 +6,7 @@ mod outpaced;
 mod postpone;
 mod query;
 mod scope;
+mod standby;
 
 pub(crate) use crate::http::routes::problems::count_problems;
 pub(crate) use metrics::RouteMetrics;
@@ -140,7 +141,7 @@ fn too_often(host: &Host, client: &Client, wait: Duration) -> Response<Body> {
 
 /// Returns the response, and the index of its route in the table.
 async fn route(node: NodeState<'_>, client: &Client, parts: &Parts, body: Upload) -> (Option<usize>, Response<Body>) {
-    if let Err(error) = origin::check(&node, client, parts) {
+    if let Err(error) = standby::check(client).and_then(|()| origin::check(&node, client, parts)) {
         return (None, error.respond(false));
     }
     let Some(decoded) = path::unescape(parts.uri.path().as_bytes(), false) else {

@@ -129,7 +129,11 @@ async fn each(kind: &Kind, source: &Client) -> anyhow::Result<Vec<Value>> {
 
 async fn tokens(source: &Client) -> anyhow::Result<Vec<Value>> {
     // Konsul cannot reveal the secret of its first token, except to a client that sends it.
-    let own: Value = source.get("/v1/acl/token/self").await?;
+    let own = match source.get("/v1/acl/token/self").await {
+        // A client of the admin socket has no token.
+        Err(error) if error.status() == Some(403) => Value::Null,
+        own => own?,
+    };
     let mut complete = Vec::new();
     for listed in TOKEN.all(source).await? {
         complete.push(if listed["AccessorID"] == own["AccessorID"] {

@@ -45,8 +45,7 @@ impl Copy {
         let konsul = &conductor.konsul.client;
         keys::keep_sessions(konsul, &consul.client).await?;
         if conductor.state.accessor.is_some() {
-            let with_token = conductor.host.konsul(Target::KonsulAside, conductor.token.clone());
-            conductor.losses.extend(Box::pin(self.access.copy_to_consul(&with_token, consul)).await?);
+            conductor.losses.extend(Box::pin(self.access.copy_to_consul(konsul, consul)).await?);
         }
         conductor.losses.extend(Box::pin(self.catalog.copy(konsul, &consul.client)).await?);
         let (held, losses) = Box::pin(keys::copy_to_consul(konsul, &consul.client)).await?;

@@ -62,7 +62,7 @@ pub(super) async fn watch(host: &Installation, context: &Context) -> Infallible 
     }
 }
 
-/// Konsul keeps the keys of an attempt. So a token that is deleted in Consul afterwards must not go on reading them at the side port.
+/// Konsul keeps the keys of an attempt. So a token that is deleted in Consul afterwards must not go on reading them through an agent's key.
 async fn follow_access(
     mirror: &mut Mirror,
     state: &State,
@@ -71,7 +71,9 @@ async fn follow_access(
 ) -> anyhow::Result<()> {
     let consul = host.consul(Target::Owner, state.token(&context.client).await?);
     let reports = record::prepared(&context.client).await?;
-    let dns_tokens = reports.into_iter().map(|(name, report)| (name, report.dns_token)).collect();
+    // Hosts name these tokens themselves, so they count only after an attempt has shown the operator where they differ.
+    let dns_tokens =
+        reports.into_iter().filter(|_| state.attempt > 0).map(|(name, report)| (name, report.dns_token)).collect();
     mirror.copy_to_konsul(&consul, context, &dns_tokens).await.map(drop)
 }
 

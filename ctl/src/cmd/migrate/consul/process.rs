@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
@@ -37,6 +37,31 @@ pub(crate) fn agents() -> anyhow::Result<Vec<Process>> {
     Ok(agents)
 }
 
+/// Returns whether the agent in this unit accepts the connections to this address.
+pub(crate) fn listens(unit: &str, address: SocketAddr) -> anyhow::Result<bool> {
+    let covers = |own: &SocketAddr| *own == address || (own.ip().is_unspecified() && own.port() == address.port());
+    let mut agents = agents()?.into_iter().filter(|agent| agent.unit().as_deref() == Some(unit));
+    // A process that has just ended has no list of sockets.
+    Ok(agents.any(|agent| agent.listeners().is_ok_and(|all| all.iter().any(covers))))
+}
+
+/// Returns the line of `/proc/PID/cgroup` that names a system service. Users choose the names below their own service manager.
+fn service_group(groups: &str) -> Option<&str> {
+    groups.lines().find(|it| it.contains("/system.slice/") && it.ends_with(".service") && !it.contains("/user@"))
+}
+
+/// Returns the processes that neither have started `agent` nor descend from it. `parents` has the parent of each process.
+fn unrelated(agent: u32, parents: &BTreeMap<u32, u32>) -> Vec<u32> {
+    let descends = |child: u32, ancestor: u32| {
+        std::iter::successors(Some(child), |id| parents.get(id).copied()).take(parents.len()).any(|id| id == ancestor)
+    };
+    parents.keys().copied().filter(|id| !descends(*id, agent) && !descends(agent, *id)).collect()
+}
+
+fn id_of(dir: &Path) -> Option<u32> {
+    dir.file_name()?.to_str()?.parse().ok()
+}
+
 impl Process {
     /// Returns the target of a link such as `exe` or `cwd`.
     pub(crate) fn link(&self, name: &str) -> anyhow::Result<PathBuf> {
@@ -59,8 +84,23 @@ impl Process {
         let is_own = |name: &str| self.link(name).ok() == fs::read_link(Path::new("/proc/self").join(name)).ok();
         let groups =
             fs::read_to_string(self.dir.join("cgroup")).ok().filter(|_| is_own("ns/net") && is_own("ns/pid"))?;
-        let mut groups = groups.lines().filter(|group| group.contains("/system.slice/"));
-        groups.find_map(|group| group.rsplit('/').next().filter(|name| name.ends_with(".service"))).map(str::to_owned)
+        service_group(&groups)?.rsplit('/').next().map(str::to_owned)
+    }
+
+    /// Returns the names of the other programs in its unit, by process id. Its wrapper, checks and handlers do not count.
+    pub(crate) fn other_programs(&self) -> anyhow::Result<BTreeMap<u32, String>> {
+        let groups = fs::read_to_string(self.dir.join("cgroup")).context("read the unit of Consul")?;
+        let (group, own) = service_group(&groups).zip(id_of(&self.dir)).context("read the unit of Consul")?;
+        let member = |dir: PathBuf| {
+            let groups = fs::read_to_string(dir.join("cgroup")).ok()?;
+            groups.lines().find(|line| Path::new(line).starts_with(group))?;
+            let status = fs::read_to_string(dir.join("status")).ok()?;
+            id_of(&dir).zip(status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok()))
+        };
+        let all = fs::read_dir("/proc").context("list the processes")?;
+        let parents = all.flatten().filter_map(|entry| member(entry.path())).collect();
+        let named = |id| Some((id, fs::read_to_string(format!("/proc/{id}/comm")).ok()?.trim().to_owned()));
+        Ok(unrelated(own, &parents).into_iter().filter_map(named).collect())
     }
 
     /// Returns the addresses on which it accepts TCP connections. Its configuration may have templates in their place.
@@ -94,6 +134,20 @@ fn address(text: &str) -> Option<SocketAddr> {
 mod tests {
     use super::*;
     use std::net::TcpListener;
+
+    #[test]
+    fn only_wrappers_and_children_belong_to_the_agent() {
+        let mut parents = BTreeMap::from([(10, 1), (11, 10), (12, 11), (13, 12)]);
+        assert!(unrelated(11, &parents).is_empty());
+        parents.extend([(20, 10), (21, 20), (30, 1)]);
+        assert_eq!(unrelated(11, &parents), [20, 21, 30]);
+    }
+
+    #[test]
+    fn a_unit_of_a_user_is_no_system_service() {
+        assert!(service_group("1:cpu:/\n0::/system.slice/consul.service\n").is_some());
+        assert!(service_group("0::/user.slice/user-7.slice/user@7.service/system.slice/consul.service").is_none());
+    }
 
     #[test]
     fn the_listeners_of_a_process_are_found() {

@@ -151,6 +151,11 @@ impl Follower<'_> {
             blocked_by.is_none_or(|attempt| attempt <= state.attempt),
             "the cluster was restored to a state before the switch; Consul stays off, because its data may be outdated"
         );
+        if posture == Posture::Holding {
+            // First, so that clients wait and are not refused.
+            self.relay.freeze();
+        }
+        units::set_konsul_serving(matches!(posture, Posture::Konsul | Posture::Returning))?;
         match posture {
             Posture::Consul if host.is_consul_aside() => {
                 self.pass(Target::ConsulAside)?;
@@ -179,7 +184,6 @@ impl Follower<'_> {
                 }
             }
             Posture::Holding => {
-                self.relay.freeze();
                 self.relay.open(&host.ports)?;
                 self.copy_to_consul(state).await?;
             }
@@ -214,6 +218,9 @@ impl Follower<'_> {
 
     /// Restarts Konsul on other ports, if the cluster can spare this node now.
     async fn move_konsul(&mut self, is_aside: bool) -> anyhow::Result<bool> {
+        if is_aside {
+            self.host.check_side_ports(Target::KonsulAside)?;
+        }
         let may = may_restart_konsul().await;
         if may {
             self.host.restart_konsul(is_aside, &mut self.relay).await?;
@@ -316,7 +323,7 @@ impl Follower<'_> {
         if !was_done && state.step == Step::Copying {
             ensure!(
                 Setup::derive().await?.installation == *self.host,
-                "the configuration of Consul has changed; run `sudo konsulctl migrate prepare` there again"
+                "the configuration of Consul has changed, or Konsul was upgraded; run `sudo konsulctl migrate prepare` there again"
             );
         }
         self.copier.copy_files(self.host, self.konsul).await?;

@@ -6,7 +6,10 @@ use super::{
 };
 use crate::{
     client::Client,
-    cmd::migrate::consul::configuration::{self, Document},
+    cmd::migrate::consul::{
+        configuration::{self, Document},
+        process,
+    },
     exit::unmet,
     json::text,
     server::{ADMIN_SOCKET, Server},
@@ -19,6 +22,7 @@ use serde_json::Value;
 use std::{
     fs, io,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 use tokio::time::{Instant, sleep};
@@ -118,6 +122,15 @@ pub(super) fn client(port: Port, target: Target, token: HeaderValue) -> Client {
     Client::new(vec![port.server(target)], TIMEOUT).by(Some(token))
 }
 
+/// Returns a client that only talks to the agent in this unit. While Consul is down, any user can open its port to collect tokens.
+fn guarded_client(unit: String, port: Port, target: Target, token: HeaderValue) -> Client {
+    client(port, target, token).guarded(Arc::new(move || match process::listens(&unit, port.at(target)) {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(format!("{unit} does not listen there")),
+        Err(error) => Err(format!("{error:#}")),
+    }))
+}
+
 impl Service {
     pub(super) fn configuration(&self) -> Vec<Document> {
         configuration::of_agent(&self.arguments, Path::new("/"), &self.working_dir)
@@ -146,12 +159,7 @@ impl Installation {
 
     /// Returns a client for Consul, which has its own ports or runs aside.
     pub(crate) fn consul(&self, target: Target, token: HeaderValue) -> Client {
-        client(self.api, target, token)
-    }
-
-    /// Returns a client for the HTTP port of Konsul, where a token applies.
-    pub(crate) fn konsul(&self, target: Target, token: HeaderValue) -> Client {
-        client(http_port(&self.ports), target, token)
+        guarded_client(self.service.unit.clone(), self.api, target, token)
     }
 
     /// Returns whether Consul has started on this host. It knows a leader before its access control works.
@@ -164,5 +172,23 @@ impl Installation {
             own.err().is_none_or(|error| matches!(error.status(), Some(401 | 403)))
         };
         has_leader && knows_tokens.await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn another_process_at_the_port_of_consul_gets_no_connection() {
+        let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        other.set_nonblocking(true).unwrap();
+        let port = Port { protocol: Protocol::Http, address: other.local_addr().unwrap() };
+        let client = guarded_client("consul.service".to_owned(), port, Target::Owner, HeaderValue::from_static("s"));
+        for client in [client.again(), client] {
+            let error = client.get::<Value>("/v1/status/leader").await.unwrap_err();
+            assert!(error.to_string().contains("does not listen there"), "{error}");
+        }
+        assert_eq!(other.accept().unwrap_err().kind(), io::ErrorKind::WouldBlock);
     }
 }

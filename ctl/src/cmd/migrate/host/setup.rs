@@ -128,6 +128,9 @@ async fn service(process: &Process) -> anyhow::Result<Service> {
     let unit = process.unit().ok_or_else(|| {
         unmet("Consul does not run as a service of systemd on this host; /usr/share/doc/konsul/daemon/docs/from-consul.md describes this case")
     })?;
+    if let Some(why) = surroundings::shared_unit(process).await? {
+        return Err(unmet(format!("{unit}: {why}")));
+    }
     let mut service = Service {
         is_enabled: system::systemctl(&["is-enabled", &unit]).await.is_ok(),
         unit,

@@ -9,7 +9,7 @@ use crate::cmd::{
     transfer::{Forecast, Item},
 };
 use anyhow::Context as _;
-use std::{collections::BTreeMap, fs};
+use std::{collections::BTreeMap, fs, time::Duration};
 
 /// The variables that systemd or a shell sets for each process, and the beginnings of further ones.
 const USUAL: &str = "_ HOME INVOCATION_ID JOURNAL_STREAM LANG LANGUAGE LOGNAME MAINPID NOTIFY_SOCKET OLDPWD PWD SHELL SHLVL \
@@ -18,6 +18,9 @@ const USUAL: &str = "_ HOME INVOCATION_ID JOURNAL_STREAM LANG LANGUAGE LOGNAME M
 const USUAL_PREFIXES: [&str; 5] = ["LC_", "LISTEN_", "MEMORY_PRESSURE_", "SYSTEMD_", "WATCHDOG_"];
 const USUAL_PATH: [&str; 7] =
     ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin", "/snap/bin"];
+
+/// A process that ends within this time, such as the command for a reload, is no program of the unit.
+const TRANSIENT_MAX: Duration = Duration::from_secs(1);
 
 pub(super) type Variables = BTreeMap<String, String>;
 
@@ -44,6 +47,19 @@ pub(super) fn environment_file(variables: &Variables) -> String {
     variables.iter().map(|(name, value)| format!("{name}=\"{}\"\n", escaped(value))).collect()
 }
 
+/// Returns the reason if the unit must not be stopped, because it runs more than Consul.
+pub(super) async fn shared_unit(process: &Process) -> anyhow::Result<Option<String>> {
+    let before = process.other_programs()?;
+    if before.is_empty() {
+        return Ok(None);
+    }
+    tokio::time::sleep(TRANSIENT_MAX).await;
+    let lasting = process.other_programs()?.into_iter().filter(|(id, _)| before.contains_key(id));
+    let names: Vec<String> = lasting.map(|(id, name)| format!("{name:?} (process {id})")).collect();
+    let step = "which the switch would end; first give Consul a unit of its own";
+    Ok((!names.is_empty()).then(|| format!("it also runs {}, {step}", names.join(", "))))
+}
+
 /// Returns the verdicts. An agent outside of systemd has none.
 pub(crate) async fn forecast(process: &Process, documents: &[Document]) -> anyhow::Result<Vec<Forecast>> {
     let Some(unit) = process.unit() else { return Ok(Vec::new()) };
@@ -58,6 +74,7 @@ pub(crate) async fn forecast(process: &Process, documents: &[Document]) -> anyho
         }
     };
     let mut items: Vec<Forecast> = variables(process)?.into_keys().map(verdict).collect();
+    items.extend(shared_unit(process).await?.map(|why| Item::stays_behind(&unit, why)));
     for (property, setting) in [("BoundBy", "BindsTo"), ("RequisiteOf", "Requisite")] {
         let others = system::run("systemctl", &["show", "--value", "--property", property, &unit]).await?;
         let why = "that unit cannot run without Consul; use Wants=konsul.service";

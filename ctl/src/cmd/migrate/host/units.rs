@@ -12,6 +12,8 @@ use crate::server::ADMIN_SOCKET;
 use anyhow::{Context as _, ensure};
 use std::{
     fs,
+    io::ErrorKind,
+    net::{TcpListener, UdpSocket},
     path::{Path, PathBuf},
 };
 
@@ -20,6 +22,8 @@ const BLOCK: &str = "consul-is-replaced";
 /// These files exist while a start of Consul or a restart of Konsul is incomplete.
 const CONSUL_STARTS: &str = "consul-starts";
 const KONSUL_RESTARTS: &str = "konsul-restarts";
+/// Konsul serves clients at its side ports only while this file exists.
+const KONSUL_SERVES: &str = "konsul-serves";
 const KONSUL_ASIDE: &str = "60-konsul-migrate.conf";
 const NOTE: &str = "# By `konsulctl migrate`.\n";
 
@@ -36,6 +40,11 @@ pub(crate) fn blocked_by() -> anyhow::Result<Option<u64>> {
 
 pub(crate) fn is_konsul_aside() -> bool {
     drop_in("konsul.service", KONSUL_ASIDE).exists()
+}
+
+/// Lets Konsul accept or refuse clients while it runs aside. This applies from the next request.
+pub(super) fn set_konsul_serving(is_serving: bool) -> anyhow::Result<()> {
+    if is_serving { save(&own(KONSUL_SERVES), "", Readers::Root) } else { remove(&own(KONSUL_SERVES)) }
 }
 
 /// Returns whether the cluster can spare this node for a restart, and reserves the turn for it.
@@ -56,9 +65,23 @@ impl Installation {
         Protocol::ALL.into_iter().filter(|protocol| self.ports.iter().any(|port| port.protocol == *protocol))
     }
 
+    /// Fails if another process has one of these side ports, so that the attempt ends before clients depend on them.
+    pub(super) fn check_side_ports(&self, target: Target) -> anyhow::Result<()> {
+        for port in &self.ports {
+            let address = port.at(target);
+            let step = || format!("the move needs the address {address}; `ss -lntup` shows the process that has it");
+            let datagrams = (port.protocol == Protocol::Dns).then(|| UdpSocket::bind(address).map(drop));
+            let errors = [TcpListener::bind(address).err(), datagrams.and_then(Result::err)];
+            // Other errors concern an address that this host no longer has.
+            ensure!(errors.iter().flatten().all(|error| error.kind() != ErrorKind::AddrInUse), step());
+        }
+        Ok(())
+    }
+
     /// Overrides the addresses in konsul.toml, which therefore never changes, or removes the overrides.
     fn set_konsul_aside(&self, is_aside: bool) -> anyhow::Result<()> {
-        let mut service = format!("{NOTE}[Service]\n");
+        let mut service =
+            format!("{NOTE}[Service]\nEnvironment=KONSULD_STANDBY_UNLESS={}\n", own(KONSUL_SERVES).display());
         for protocol in Protocol::ALL {
             let (name, address) = (protocol.name(), protocol.konsul_aside());
             let path = drop_in(&format!("konsul-{name}.socket"), KONSUL_ASIDE);
@@ -134,6 +157,7 @@ impl Installation {
     pub(super) async fn start_consul_aside(&self) -> anyhow::Result<()> {
         let binary = &self.service.binary;
         ensure!(Path::new(binary).exists(), "{binary} no longer exists; install Consul again");
+        self.check_side_ports(Target::ConsulAside)?;
         let mut protocols: Vec<Protocol> = self.protocols().collect();
         protocols.extend(Some(self.api.protocol).filter(|it| !protocols.contains(it)));
         let flags: Vec<String> =
