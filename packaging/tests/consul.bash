@@ -84,8 +84,9 @@ After=consul.service
 [Service]
 ExecStart=sleep infinity
 END
+  # The check has no result in the system whose user owns /srv/slow.
   put_file 5 /etc/consul.d/db.json <<END
-{"service": {"name": "db", "port": 5432, "token": "$AGENT", "checks": [{"args": ["/bin/sh", "-c", "test ! -e /srv/down || exit 2"], "interval": "1s"}]},
+{"service": {"name": "db", "port": 5432, "token": "$AGENT", "checks": [{"args": ["/bin/sh", "-c", "while test -O /srv/slow; do sleep 1; done; test ! -e /srv/down || exit 2"], "interval": "1s", "timeout": "10m"}]},
  "watches": [{"type": "key", "key": "app/color", "token": "$APP", "args": ["/bin/sh", "-c", "(id -un; cat) >/opt/consul/watched"]}]}
 END
   for n in $HOSTS; do on "$n" systemctl enable --now consul.service; done

@@ -245,9 +245,18 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   keys() { manage GET "kv/$1/?recurse" | jq --compact-output 'map([.Key, .Value, .Flags])' | sha256sum; }
   expected=$(keys bulk && keys hour)
   : >"$CLIENTS/pauses"
+  on 5 install --owner=consul /dev/null /srv/slow
+  # A newer server of Consul would refuse to start with this file.
+  put_file 1 /opt/consul/server_metadata.json <<<'{"last_seen_unix": 1}'
   documented 1 "sudo konsulctl migrate back"
   end=$((SECONDS + 120))
   wait_until "Consul serves" 30 serves consul 1 2 3 4 5
+  # The check of db has begun with the status that it had in Konsul, and the file for that is gone.
+  has_services db
+  on 5 test ! -e '/etc/consul.d/~konsul-migrate.json'
+  on 5 rm /srv/slow
+  on 1 test ! -e /opt/consul/server_metadata.json
+  [[ $(api 1 "$APP" GET acl/token/self | jq '.ModifyIndex == .CreateIndex') == true ]]
   print_pauses "the way back"
   [[ $(keys bulk && keys hour) == "$expected" ]]
   # A placeholder keeps the lock of a session that Consul lacks. It does not end with another host than the holder's.

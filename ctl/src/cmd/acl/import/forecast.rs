@@ -14,6 +14,7 @@ use crate::{
     hcl,
     json::{elements, text},
 };
+use serde_json::Value;
 
 /// The kinds of rules without names that Konsul accepts.
 const UNNAMED_KINDS: [&str; 6] = ["acl", "intentions", "keyring", "mesh", "operator", "peering"];
@@ -24,8 +25,17 @@ pub(crate) async fn forecast(source: &Client) -> anyhow::Result<Vec<Forecast>> {
         Err(error) if error.downcast_ref().and_then(ClientError::status) == Some(401) => return Ok(Vec::new()),
         inventory => inventory?,
     };
+    verdicts(&inventory.expanded()).await
+}
+
+/// Returns whether Konsul has this type of binding rule.
+pub(super) fn can_bind(rule: &Value) -> bool {
+    ["service", "role", "node"].contains(&text(rule, "BindType"))
+}
+
+pub(super) async fn verdicts(inventory: &Inventory) -> anyhow::Result<Vec<Forecast>> {
     let settings = Settings { is_consul: false, allows_by_default: false, ..inventory.settings.clone() };
-    let plan = plan::plan(&inventory, &Destination { settings, ..Destination::default() }, now_ms());
+    let plan = plan::plan(inventory, &Destination { settings, ..Destination::default() }, now_ms());
     let items = plan::settle(plan.items, async |object: &Object| Ok(refusal(object))).await?;
     let how = |_| "unchanged".to_owned();
     Ok(items.into_iter().map(|Item { what, verdict }| Item { what, verdict: verdict.map(how) }).collect())
@@ -42,6 +52,7 @@ fn refusal(object: &Object) -> Option<String> {
                 ["ServiceIdentities", "NodeIdentities"].iter().any(|of| !elements(body, of).is_empty());
             has_identities.then(|| "the anonymous token cannot have identities; use a policy".to_owned())
         }
+        Noun::Rule if !can_bind(body) => Some("Konsul binds only services, roles and nodes; use a role".to_owned()),
         Noun::Token | Noun::Role | Noun::Rule => None,
     }
 }

@@ -1,5 +1,6 @@
 //! Reads everything about access control that an import needs from the two clusters. Changes nothing.
 
+use super::templates::{self, Templates};
 use crate::{
     client::{ApiRequest, Client},
     cmd::{
@@ -34,7 +35,7 @@ pub(super) struct Settings {
 }
 
 /// The access control of the source.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Inventory {
     pub(super) settings: Settings,
     pub(super) policies: Vec<Value>,
@@ -44,6 +45,7 @@ pub(super) struct Inventory {
     pub(super) rules: Vec<Value>,
     /// By accessor: the rules of a legacy token as the source translates them into a policy, or its reason not to.
     pub(super) legacy: BTreeMap<String, Result<String, String>>,
+    pub(super) templates: Templates,
     /// The accessor of the token that the source's agent uses for requests without one, if the import leaves it behind.
     pub(super) default_token: Option<String>,
 }
@@ -90,9 +92,16 @@ impl Inventory {
         refuse_weak_token(source).await?;
         let settings = Settings::read(source).await?;
         let tokens = tokens(source).await?;
+        let policies = each(&POLICY, source).await?;
+        let roles = each(&ROLE, source).await?;
+        let holders: Vec<&Value> = tokens.iter().chain(&roles).collect();
+        let mut templates = templates::read(&holders, source).await?;
+        // A policy that already has the name may have other rules.
+        templates.retain(|name, _| !policies.iter().any(|policy| text(policy, "Name") == name));
         Ok(Self {
-            policies: each(&POLICY, source).await?,
-            roles: each(&ROLE, source).await?,
+            policies,
+            roles,
+            templates,
             methods: each(&METHOD, source).await?,
             rules: RULE.all(source).await?,
             legacy: translations(&tokens, source).await?,
@@ -100,6 +109,13 @@ impl Inventory {
             tokens,
             settings,
         })
+    }
+
+    /// Replaces the templated policies by plain ones.
+    pub(super) fn expanded(mut self) -> Self {
+        self.policies.extend(self.templates.values().map(|template| template.policy.clone()));
+        self.tokens.iter_mut().chain(&mut self.roles).for_each(|holder| templates::expand(holder, &self.templates));
+        self
     }
 }
 

@@ -2,10 +2,11 @@
 
 use super::{
     dns::{self, DnsTokens},
-    forecast::forecast,
+    forecast::{can_bind, verdicts},
     inventory::{Destination, Inventory, TOKEN},
     plan::{self, Noun, Object},
     request::request,
+    write_back::WriteBack,
 };
 use crate::{
     client::{ApiRequest, Client},
@@ -39,7 +40,7 @@ impl Mirror {
         konsul: &Context,
         dns_tokens: &DnsTokens,
     ) -> anyhow::Result<Vec<String>> {
-        let mut source = Box::pin(Inventory::read(consul)).await?;
+        let mut source = Box::pin(Inventory::read(consul)).await?.expanded();
         if source.settings.allows_by_default {
             return Err(unmet(
                 "Consul allows what no rule denies, and Konsul would refuse those requests. First give the clients \
@@ -48,7 +49,9 @@ impl Mirror {
         }
         enforce(source.settings.key_list, &konsul.client).await?;
         let of_dns = dns::add(&mut source, dns_tokens);
-        let left = self.copy(&source, &BTreeSet::new(), konsul).await?;
+        prune(&source, &BTreeSet::new(), &konsul.client).await?;
+        let plan = plan::plan(&source, &Destination::read(&konsul.client).await?, now_ms());
+        let left = self.write(plan.items, konsul).await?;
         // An earlier copy of such a token would keep permissions that it has lost.
         for token in TOKEN.all(&konsul.client).await? {
             let accessor = text(&token, "AccessorID");
@@ -63,14 +66,18 @@ impl Mirror {
     pub(crate) async fn copy_to_consul(&mut self, konsul: &Client, consul: &Context) -> anyhow::Result<Vec<String>> {
         let mut source = Box::pin(Inventory::read(konsul)).await?;
         dns::remove(&mut source);
-        let items = Box::pin(forecast(&consul.client)).await?.into_iter();
+        let originals = Box::pin(Inventory::read(&consul.client)).await?;
+        let items = verdicts(&originals.clone().expanded()).await?.into_iter();
         let kept = items.filter(|item| matches!(item.verdict, Verdict::StaysBehind(_))).map(|item| item.what);
-        self.copy(&source, &kept.collect(), consul).await
+        let kept = &kept.collect();
+        prune(&source, kept, &consul.client).await?;
+        let plan = plan::plan(&source, &Destination::read(&consul.client).await?, now_ms());
+        // The comparison with Consul's objects also finds those that an earlier pass has written.
+        self.written.clear();
+        self.write(WriteBack { consul: &originals, konsul: &source, kept }.reduce(plan.items), consul).await
     }
 
-    async fn copy(&mut self, source: &Inventory, kept: &BTreeSet<String>, to: &Context) -> anyhow::Result<Vec<String>> {
-        prune(source, kept, &to.client).await?;
-        let plan = plan::plan(source, &Destination::read(&to.client).await?, now_ms());
+    async fn write(&mut self, items: Vec<Item<Object>>, to: &Context) -> anyhow::Result<Vec<String>> {
         let before = std::mem::take(&mut self.written);
         let refusal = async |object: &Object| {
             if before.contains(&content(object)) {
@@ -79,7 +86,7 @@ impl Mirror {
             transfer::refusal(&request(object, to).await?, &to.client).await
         };
         let mut report = Report::default();
-        for Item { what, verdict } in plan::settle(plan.items, refusal).await? {
+        for Item { what, verdict } in plan::settle(items, refusal).await? {
             self.written.extend(report.admit(&what, verdict).as_ref().map(content));
         }
         Ok(report.left)
@@ -127,7 +134,7 @@ async fn prune(source: &Inventory, kept: &BTreeSet<String>, to: &Client) -> anyh
     }
     let meaning = |rule: &Value| essence(&only(rule, Noun::Rule.members()));
     for rule in RULE.all(to).await? {
-        let is_kept = kept.contains(&format!("binding rule of {}", text(&rule, "AuthMethod")));
+        let is_kept = !can_bind(&rule) || kept.contains(&format!("method {}", text(&rule, "AuthMethod")));
         if !is_kept && !source.rules.iter().any(|wanted| meaning(wanted) == meaning(&rule)) {
             delete(&RULE, &rule, to).await?;
         }

@@ -6,6 +6,8 @@ mod inventory;
 mod mirror;
 mod plan;
 mod request;
+mod templates;
+mod write_back;
 
 pub(crate) use dns::DnsTokens;
 pub(crate) use forecast::forecast;
@@ -30,7 +32,7 @@ use serde::Serialize;
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Tokens keep their secrets and their permissions, so clients need no changes. The rules of a legacy \
-                  token become a policy. A token whose rules cannot all be imported is left out. Clients without a \
+                  token become a policy, and so does each templated policy. A token whose rules cannot all be imported is left out. Clients without a \
                   token also keep the policies that they have here, because DNS needs them. Another import updates the \
                   objects of an earlier one, and deletes none.\n\n\
                   The command lists the objects and settings that stay behind, and then exits with code 1. With a \
@@ -61,7 +63,7 @@ struct Imported {
 
 pub(super) async fn run(args: &Import, context: &Context) -> anyhow::Result<Exit> {
     let source = transfer::source(&args.from, Some(&args.token_file), context)?;
-    let mut inventory = Box::pin(Inventory::read(&source)).await.context("read the other cluster")?;
+    let mut inventory = Box::pin(Inventory::read(&source)).await.context("read the other cluster")?.expanded();
     if inventory.settings.is_consul {
         inventory.default_token = default_token(&source).await?.map(|token| text(&token, "AccessorID").to_owned());
     }

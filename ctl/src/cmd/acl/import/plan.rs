@@ -34,6 +34,11 @@ pub(super) enum Noun {
 }
 
 impl Noun {
+    /// Returns whether this version knows the meaning of a member.
+    pub(super) fn knows(self, member: &str) -> bool {
+        [self.members(), &BOOKKEEPING, &CREDENTIALS].iter().any(|list| list.contains(&member))
+    }
+
     /// Returns the members that are copied.
     pub(super) fn members(self) -> &'static [&'static str] {
         match self {
@@ -128,10 +133,8 @@ impl Planner<'_> {
     /// Adds an object that comes along, and names those of its members that this version does not know.
     fn copy(&mut self, what: String, original: &Value, object: Object) {
         for (member, value) in original.as_object().into_iter().flatten() {
-            let lists: [&[&str]; 3] = [object.noun.members(), &BOOKKEEPING, &CREDENTIALS];
-            let is_known = lists.iter().any(|list| list.contains(&member.as_str()));
             let is_default = essence(value).is_none() || value == "default";
-            if !is_known && !is_default {
+            if !object.noun.knows(member) && !is_default {
                 self.plan.items.push(Item::stays_behind(format!("{member} of {what}"), "Konsul does not support it"));
             }
         }

@@ -169,7 +169,10 @@ impl Mirror {
         let mut existing: Vec<Value> = to.list("/v1/query").await?;
         // Consul keeps the queries, and the parts of them, that could not come along.
         existing.retain(|query| text(query, "Session").is_empty() && forecast::refusal(query).is_none());
-        existing.iter_mut().for_each(|query| query["Service"]["Failover"]["Datacenters"] = Value::Null);
+        let mut failovers = BTreeMap::new();
+        for query in &mut existing {
+            failovers.insert(path(query), query["Service"]["Failover"]["Datacenters"].take());
+        }
         let wanted: Vec<Value> = from.list("/v1/query").await?;
         let is_same = |one: &Value, other: &Value| {
             one["Name"] == other["Name"] && (self.to == To::Consul || one["ID"] == other["ID"])
@@ -185,7 +188,10 @@ impl Mirror {
                 continue;
             }
             for Item { what, verdict } in plan::query(query, &datacenter, &[]) {
-                let Some(Object::Query(body)) = report.admit(&what, verdict) else { continue };
+                let Some(Object::Query(mut body)) = report.admit(&what, verdict) else { continue };
+                if let Some(known) = known.filter(|_| self.to == To::Consul) {
+                    body["Service"]["Failover"]["Datacenters"] = failovers.remove(&path(known)).unwrap_or_default();
+                }
                 let request = match (known, self.to) {
                     (Some(known), _) => ApiRequest::put(path(known)),
                     (None, To::Consul) => ApiRequest::post("/v1/query"),

@@ -29,6 +29,8 @@ const FLAGS: [(&str, &str); 13] = [
     ("syslog", "enable_syslog"),
 ];
 const COMMAND_LINE: &str = "the command line";
+/// The file that the move adds to Consul's configuration for one start. Its name sorts last, so that its definitions apply.
+const START_FILE: &str = "~konsul-migrate.json";
 
 /// A file, or the flags of an agent.
 #[derive(Debug)]
@@ -123,6 +125,13 @@ pub(crate) fn of_agent(arguments: &[String], root: &Path, cwd: &Path) -> Vec<Doc
     documents
 }
 
+/// Returns the path of a file that an agent with these arguments would read as JSON, after those of its directories.
+pub(crate) fn start_file(arguments: &[String], cwd: &Path) -> Option<PathBuf> {
+    let flags = flags(arguments);
+    let (_, dir) = flags.iter().rfind(|(flag, _)| *flag == "config-dir")?;
+    (!flags.contains(&("config-format", "hcl"))).then(|| cwd.join(dir).join(START_FILE))
+}
+
 /// Returns the name that a flag has in a file.
 fn setting(flag: &str) -> String {
     let name = FLAGS.iter().find(|(known, _)| *known == flag).map_or(flag, |(_, name)| *name);
@@ -151,7 +160,7 @@ fn read(path: &Path, shown: &Path, reads_all: bool) -> Vec<Document> {
         Err(error) => return vec![Document { origin: shown.display().to_string(), settings: Err(unreadable(error)) }],
     };
     names.retain(|name| reads_all || name.extension().is_some_and(|end| end == "json" || end == "hcl"));
-    names.retain(|name| !path.join(name).is_dir());
+    names.retain(|name| name != Path::new(START_FILE) && !path.join(name).is_dir());
     names.sort();
     names.iter().map(|name| document(&path.join(name), &shown.join(name))).collect()
 }

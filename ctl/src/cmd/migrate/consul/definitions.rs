@@ -76,6 +76,41 @@ pub(crate) fn file(documents: &[Document]) -> Json {
     json!({ "services": services.map(service).collect::<Json>(), "checks": checks(blocks(documents, ["checks", "check"])) })
 }
 
+/// Returns services in Consul's form, with the status that `status_of` returns for their id as the initial one of their checks.
+/// Omits those that this version cannot repeat completely.
+pub(crate) fn with_status(documents: &[Document], status_of: impl Fn(&str) -> Option<&'static str>) -> Vec<Json> {
+    let all = blocks(documents, ["services", "service"]);
+    let repeated = |members: &Members| {
+        let is_known = service(members).into_iter().all(|item| item.loss().is_none());
+        let is_unique = all.iter().filter(|other| name(other) == name(members)).count() == 1;
+        let status = status_of(name(members)).filter(|_| is_known && is_unique)?;
+        let check = |check: &Members| {
+            let mut check = check.clone();
+            // Consul has to expire a TTL check, whose last report is repeated after the start.
+            if member(&check, "ttl").is_none() {
+                check.retain(|(name, _)| !is_one_of("status", name));
+                check.push(("status".to_owned(), Value::Text(status.to_owned())));
+            }
+            Value::Object(check).json()
+        };
+        let others = members.iter().filter(|(name, value)| !is_one_of("check checks", name) && !is_empty(value));
+        let mut repeated = Value::Object(others.cloned().collect()).json();
+        for name in ["check", "checks"] {
+            let own = members.iter().filter(|(member, _)| is_one_of(name, member));
+            let own: Vec<Json> = own.flat_map(|(_, it)| it.objects()).filter(|it| !it.is_empty()).map(check).collect();
+            match (name, own.as_slice()) {
+                (_, []) => {}
+                ("check", [one]) => repeated[name] = one.clone(),
+                // Versions of Consul differ in what they make of several such blocks.
+                ("check", _) => return None,
+                _ => repeated[name] = own.into(),
+            }
+        }
+        Some(repeated)
+    };
+    all.iter().copied().filter_map(repeated).collect()
+}
+
 pub(super) fn service(members: &Members) -> Vec<Forecast> {
     let what = format!("service {}", name(members));
     if is_of_mesh(members) {
@@ -190,6 +225,17 @@ fn request(watch: &Members) -> Result<String, String> {
 mod tests {
     use super::*;
     use crate::hcl;
+
+    #[test]
+    fn a_healthy_service_is_repeated_whole_or_not_at_all() {
+        let text = r#"service { name = "a" token = "s" check { tcp = "h:1" Status = "critical" } checks = [{ ttl = "1s" }] }
+                      service { name = "mesh" connect { sidecar_service {} } check { tcp = "h:1" } }
+                      service { name = "down" check { tcp = "h:1" } } service { name = "twice" } service { name = "twice" }"#;
+        let documents = [Document { origin: String::new(), settings: hcl::parse(text) }];
+        let expected = json!({ "name": "a", "token": "s", "check": { "tcp": "h:1", "status": "passing" },
+            "checks": [{ "ttl": "1s" }] });
+        assert_eq!(with_status(&documents, |id| (id != "down").then_some("passing")), [expected]);
+    }
 
     #[test]
     fn the_file_has_only_what_konsul_accepts() {

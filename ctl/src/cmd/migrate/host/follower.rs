@@ -3,7 +3,7 @@
 //! The host never decides by itself. If it cannot read the state, it stays as it is, so both systems never serve at the same time.
 
 use super::{
-    forgotten,
+    forgotten, initial_status,
     installation::{Installation, Raft},
     ports::Target,
     registrations::Copier,
@@ -172,6 +172,7 @@ impl Follower<'_> {
                 }
                 self.freeze(state).await?;
                 if posture == Posture::FrozenAside {
+                    self.keep_health().await;
                     host.start_consul_aside().await?;
                 }
             }
@@ -180,6 +181,7 @@ impl Follower<'_> {
                 self.hand_over(state).await?;
                 host.set_watches(false).await?;
                 if !host.is_consul_aside() {
+                    self.keep_health().await;
                     host.start_consul_aside().await?;
                 }
             }
@@ -197,7 +199,7 @@ impl Follower<'_> {
         Ok(match posture {
             Posture::Consul => self.restore_consul(state).await? && self.keep_up(state, was_done).await?,
             Posture::Frozen | Posture::Holding => true,
-            Posture::FrozenAside => host.has_started(Target::ConsulAside).await,
+            Posture::FrozenAside => self.has_consul_started(Target::ConsulAside).await?,
             Posture::Konsul => {
                 let settle = if host.is_server { 2 * SETTLE } else { SETTLE };
                 !is_konsul_aside() || (self.since.elapsed() > settle && self.move_konsul(false).await?)
@@ -206,9 +208,26 @@ impl Follower<'_> {
                 let is_aside = is_konsul_aside() || self.move_konsul(true).await?;
                 is_aside
                     && self.pass(Target::KonsulAside).map(|()| true)?
-                    && host.has_started(Target::ConsulAside).await
+                    && self.has_consul_started(Target::ConsulAside).await?
             }
         })
+    }
+
+    /// Prepares a start of Consul, which has to happen even if this fails.
+    async fn keep_health(&self) {
+        if let Err(error) = initial_status::write(self.host, self.konsul).await {
+            self.output.warn(&format!("the checks of Consul begin as critical: {error:#}"));
+        }
+    }
+
+    async fn has_consul_started(&self, target: Target) -> anyhow::Result<bool> {
+        let has_started = self.host.has_started(target).await;
+        if has_started {
+            initial_status::remove(self.host)?;
+        } else {
+            initial_status::give_up_if_late(self.host).await?;
+        }
+        Ok(has_started)
     }
 
     fn pass(&mut self, target: Target) -> anyhow::Result<()> {
@@ -258,6 +277,7 @@ impl Follower<'_> {
         if self.host.is_consul_aside() {
             self.host.end_consul(state.attempt).await?;
         }
+        initial_status::remove(self.host)?;
         self.host.disable_consul().await?;
         self.host.set_watches(true).await
     }
@@ -270,6 +290,7 @@ impl Follower<'_> {
                 return Ok(false);
             }
             host.set_watches(false).await?;
+            self.keep_health().await;
             self.relay.freeze();
             host.end_consul(state.attempt).await?;
             self.relay.close().await;
@@ -316,7 +337,7 @@ impl Follower<'_> {
         if state.step.is_of_attempt() && state.step != Step::Copying {
             return Ok(true);
         }
-        if !was_done && !self.host.has_started(Target::Owner).await {
+        if !was_done && !self.has_consul_started(Target::Owner).await? {
             return Ok(false);
         }
         self.repeat_forgotten(state).await?;

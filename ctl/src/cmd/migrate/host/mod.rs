@@ -2,6 +2,7 @@
 
 mod follower;
 mod forgotten;
+mod initial_status;
 mod installation;
 mod konsul_toml;
 mod ports;

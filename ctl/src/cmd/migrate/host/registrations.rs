@@ -153,7 +153,7 @@ pub(super) async fn of_konsul(konsul: &Client) -> anyhow::Result<Value> {
     Ok(konsul.get("/v1/internal/migration/definitions").await?)
 }
 
-fn is_ttl(row: &&Value) -> bool {
+pub(super) fn is_ttl(row: &&Value) -> bool {
     !text(&row["ChkType"], "TTL").is_empty()
 }
 

@@ -158,6 +158,9 @@ impl Installation {
         let binary = &self.service.binary;
         ensure!(Path::new(binary).exists(), "{binary} no longer exists; install Consul again");
         self.check_side_ports(Target::ConsulAside)?;
+        // A newer server refuses to start if this file is older than `server_rejoin_age_max`. That guards against a single outdated
+        // server, but here all have paused together. Consul creates the file again.
+        remove(&self.service.data_dir.join("server_metadata.json"))?;
         let mut protocols: Vec<Protocol> = self.protocols().collect();
         protocols.extend(Some(self.api.protocol).filter(|it| !protocols.contains(it)));
         let flags: Vec<String> =
@@ -174,7 +177,7 @@ impl Installation {
         self.start_consul().await
     }
 
-    async fn start_consul(&self) -> anyhow::Result<()> {
+    pub(super) async fn start_consul(&self) -> anyhow::Result<()> {
         self.forget_failure().await;
         systemctl(&["start", "--no-block", &self.service.unit]).await
     }
