@@ -98,7 +98,7 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
 @test "the plan changes nothing, and finds that nothing stays behind" {
   run documented 1 "sudo konsulctl migrate plan --token-file consul.token"
   echo "$output"
-  [[ $status -eq 0 && $output == *"acl.tokens.default in /etc/consul.d/acl.json"*"Nothing stays behind"* ]]
+  [[ $status -eq 0 && $output == *"acl.tokens.default in /etc/consul.d/acl.json"*"Works differently"*konsul-agents*http.allowed_hosts*"Nothing stays behind"* ]]
   on 1 test ! -e /var/lib/konsul-migrate
   run on 1 konsulctl migrate switch
   [[ $status -eq 3 && $output == *"not prepared"* ]]
@@ -119,6 +119,8 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   wait_until "both systems agree" 30 is_ready
   documented 1 "sudo konsulctl migrate status"
   on 4 grep 'service_ttl = "5s" # from dns_config.service_ttl.\* in /etc/consul.d/consul.hcl' /etc/konsul/konsul.toml
+  # An agent does not inherit the DNS settings of the servers.
+  on 4 grep "only_passing = false # from Consul's default" /etc/konsul/konsul.toml
   # Neither the side ports nor an agent are a way around access control.
   for path in kv/secret/a internal/migration/{state,reports,definitions}; do
     for n in 1 5; do

@@ -1,11 +1,12 @@
 //! `konsulctl migrate plan`: gives each object and each setting of Consul a verdict.
 
 use super::{
-    consul::{configuration, objects, process, settings},
+    consul::{configuration, effects, objects, process},
     host::{self, surroundings},
 };
 use crate::{
-    cmd::transfer::{self, Forecast, Item, Verdict},
+    client::ApiRequest,
+    cmd::transfer::{self, Datacenters, Forecast, Item, Verdict},
     context::Context,
     exit::Exit,
     output::counted,
@@ -20,6 +21,7 @@ use std::path::PathBuf;
 #[command(
     after_help = "Reads the objects of Consul's cluster, and the command line and configuration files of the Consul \
                   agent on this host. Each object and each setting comes along, is not needed, or stays behind. The \
+                  plan also names what works differently in Konsul. The \
                   command changes nothing, prints no secrets, and needs no running Konsul. Run it on each host whose \
                   configuration differs.\n\n\
                   Exit code 7 if something stays behind, and 3 if the token may not read everything.\n\n\
@@ -43,6 +45,8 @@ pub(crate) struct Plan {
 struct Verdicts {
     comes_along: Vec<Line>,
     not_needed: Vec<Line>,
+    /// Behaviour that changes with every move.
+    differs: Vec<Line>,
     stays_behind: Vec<Line>,
 }
 
@@ -61,12 +65,15 @@ pub(super) async fn run(args: &Plan, context: &Context) -> anyhow::Result<Exit> 
     let from = args.from.clone().or_else(local).unwrap_or_else(usual);
     let source = transfer::source(&from, args.token_file.as_deref(), context)?;
     let mut items = Box::pin(objects::forecast(&source, &from)).await?;
-    items.extend(documents.iter().flat_map(settings::forecast));
+    items.extend(effects::forecast(&documents, &Datacenters::read(&source).await?));
     for agent in &agents {
         let unknown = |error| vec![Item::stays_behind("the unit of Consul", format!("it is unknown: {error:#}"))];
         items.extend(surroundings::forecast(agent, &documents).await.unwrap_or_else(unknown));
     }
-    let verdicts = Verdicts::of(items);
+    let has_access_control = source.send(&ApiRequest::get("/v1/acl/token/self")).await?.status != 401;
+    let differs = effects::differences(has_access_control).into_iter();
+    let differs = differs.map(|it| Line { what: it.what.to_owned(), detail: it.effect.to_owned() }).collect();
+    let verdicts = Verdicts { differs, ..Verdicts::of(items) };
     context.output.result(&verdicts, || verdicts.in_words())?;
     Ok(if verdicts.stays_behind.is_empty() { Exit::Done } else { Exit::Partial })
 }
@@ -89,6 +96,7 @@ impl Verdicts {
         let groups = [
             ("Comes along", &self.comes_along),
             ("Not needed", &self.not_needed),
+            ("Works differently", &self.differs),
             ("Stays behind", &self.stays_behind),
         ];
         let mut text = String::new();
@@ -100,7 +108,7 @@ impl Verdicts {
             text.push('\n');
         }
         match self.stays_behind.len() {
-            0 => text + "Nothing stays behind.",
+            0 => text + "Nothing stays behind. Check whether a client depends on what works differently.",
             count => format!("{text}The move would leave {} behind.", counted(to_u64(count), "item")),
         }
     }

@@ -5,7 +5,7 @@ use super::{
     keys,
 };
 use crate::{
-    client::Client,
+    client::{ApiRequest, Client},
     cmd::{
         acl::import::{DnsTokens, Mirror as AclMirror},
         discovery::import::mirror::{self, Mirror, To},
@@ -18,7 +18,10 @@ use crate::{
     },
 };
 use anyhow::{Context as _, ensure};
-use konsul_api::cluster::ClusterStatus;
+use konsul_api::{
+    acl::{Administration, Mode, ModeAnswer, ModeRequest},
+    cluster::ClusterStatus,
+};
 use serde::Deserialize;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -79,6 +82,9 @@ pub(super) async fn run(mut conductor: Conductor<'_>) -> anyhow::Result<()> {
     let limit = copy_limit(began.elapsed());
     keys::clear_sessions(konsul).await?;
     conductor.refuse_losses().await?;
+    if conductor.state.accessor.is_none() {
+        open_administration(konsul).await?;
+    }
 
     let began = Instant::now();
     let frozen = freeze(&mut conductor, &consul).await?;
@@ -93,6 +99,15 @@ pub(super) async fn run(mut conductor: Conductor<'_>) -> anyhow::Result<()> {
     conductor.note_losses_of(&reports);
     conductor.refuse_losses().await?;
     conductor.commit(Step::Switched, began.elapsed()).await
+}
+
+/// Without access control, Consul lets each client save snapshots and reload. Backup jobs and deployments depend on that.
+async fn open_administration(konsul: &Client) -> anyhow::Result<()> {
+    if konsul.get::<ModeAnswer>("/v1/acl/mode").await?.mode == Mode::Off {
+        let wanted = ModeRequest { mode: Mode::Off, administration: Some(Administration::Everyone), key_list: None };
+        konsul.json::<ModeAnswer>(&ApiRequest::put("/v1/acl/mode").json(&wanted)?).await?;
+    }
+    Ok(())
 }
 
 /// Checks the preconditions, and notes the losses that the copy does not find.

@@ -2,6 +2,7 @@
 
 pub(super) mod configuration;
 pub(super) mod definitions;
+pub(super) mod effects;
 pub(super) mod objects;
 pub(super) mod process;
 pub(super) mod settings;

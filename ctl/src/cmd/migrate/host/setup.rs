@@ -15,6 +15,7 @@ use crate::{
         migrate::consul::{
             configuration::{self, Document},
             definitions::Watch,
+            effects,
             process::{self, Process},
             settings,
         },
@@ -77,7 +78,8 @@ impl Setup {
         let identity = identity(&documents, &service.working_dir);
         tls::only_to_own_host(identity.clone());
         let consul = client(api, Target::Owner, HeaderValue::from_static(""));
-        let items = documents.iter().flat_map(settings::forecast);
+        let datacenters = Datacenters::read(&consul).await?;
+        let items = effects::forecast(&documents, &datacenters).into_iter();
         let losses = items.chain(surroundings::forecast(&process, &documents).await?).filter_map(Item::loss).collect();
         let mut draft = SetupDraft {
             documents: &documents,
@@ -91,9 +93,10 @@ impl Setup {
         let name = text("node_name").map_or_else(server::host_name, str::to_owned);
         let is_server = text("server") == Some("true");
         let peer = if is_server { Some(peer(&documents, &listeners, &consul).await?) } else { None };
-        let datacenter = &Datacenters::read(&consul).await?.own;
+        let datacenter = &datacenters.own;
         let facts = Facts { name: &name, datacenter, ports: &ports, peer, has_default_token: default.is_some() };
         let mut config = Config::of(&documents, &facts)?;
+        pin_dns_defaults(&mut config, &documents);
         draft.certificates(&mut config, ports.iter().any(|port| port.protocol == Protocol::Https))?;
         draft.add(CONFIG, config.text(), Readers::All);
         if let Some(token) = &default {
@@ -112,6 +115,20 @@ impl Setup {
         let installation =
             Installation { name, is_server, service, ports, api, identity, watches, dns_token, losses, checksum };
         Ok(Self { installation, files })
+    }
+}
+
+/// Without a value of its own, an agent of Consul uses the default, but one of Konsul uses the value of its server.
+fn pin_dns_defaults(config: &mut Config, documents: &[Document]) {
+    for (_, key, _) in settings::copied().filter(|(name, ..)| configuration::text(documents, name).is_none()) {
+        let value: toml::Value = match key {
+            "dns.domain" => "consul".into(),
+            "dns.node_ttl" | "dns.service_ttl" | "dns.soa_minimum" | "dns.max_stale" => "0s".into(),
+            "dns.only_passing" => false.into(),
+            "dns.udp_answers_max" => 3.into(),
+            _ => continue,
+        };
+        config.set(key, value, "Consul's default");
     }
 }
 

@@ -11,10 +11,10 @@ use crate::cmd::{
 use anyhow::Context as _;
 use std::{collections::BTreeMap, fs, time::Duration};
 
-/// The variables that systemd or a shell sets for each process, and the beginnings of further ones.
+/// The variables that systemd, a shell or Debian's unit sets for its own use, and the beginnings of further ones.
 const USUAL: &str = "_ HOME INVOCATION_ID JOURNAL_STREAM LANG LANGUAGE LOGNAME MAINPID NOTIFY_SOCKET OLDPWD PWD SHELL SHLVL \
                      TERM USER CACHE_DIRECTORY CONFIGURATION_DIRECTORY CREDENTIALS_DIRECTORY LOGS_DIRECTORY \
-                     RUNTIME_DIRECTORY STATE_DIRECTORY";
+                     RUNTIME_DIRECTORY STATE_DIRECTORY PIDFILE DAEMON_ARGS";
 const USUAL_PREFIXES: [&str; 5] = ["LC_", "LISTEN_", "MEMORY_PRESSURE_", "SYSTEMD_", "WATCHDOG_"];
 const USUAL_PATH: [&str; 7] =
     ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin", "/snap/bin"];
@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn only_the_variables_of_the_operator_are_written() {
-        let usual = "PATH=/usr/bin:/bin\0USER=consul\0SYSTEMD_EXEC_PID=7\0a\nb=c\0";
+        let usual = "PATH=/usr/bin:/bin\0USER=consul\0SYSTEMD_EXEC_PID=7\0PIDFILE=/a\0a\nb=c\0";
         assert_eq!(environment_file(&own(&format!("{usual}SITE=a=\"$b\"\0"))), "SITE=\"a=\\\"\\$b\\\"\"\n");
         assert_eq!(environment_file(&own("PATH=/opt/bin:/bin\0")), "PATH=\"/opt/bin:/bin\"\n");
     }
