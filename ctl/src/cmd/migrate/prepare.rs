@@ -101,7 +101,7 @@ pub(super) async fn run(args: &Prepare, context: &Context) -> anyhow::Result<Exi
             Some(token) => ApiRequest::post("/v1/cluster/join").json(&JoinClusterRequest { token, via: Vec::new() })?,
             None => ApiRequest::post("/v1/cluster/init"),
         };
-        konsul.json::<Value>(&request.patient(START)).await?;
+        enter_cluster(&request.patient(START), konsul).await?;
     }
     Record::within(START, konsul).await?;
     if begins {
@@ -115,6 +115,17 @@ pub(super) async fn run(args: &Prepare, context: &Context) -> anyhow::Result<Exi
     let token = if host.is_server && join.is_none() { invitation(host, konsul).await? } else { None };
     let prepared = Prepared { host: host.name.clone(), stays_behind: host.losses.clone(), token };
     context.output.result(&prepared, || in_words(&prepared))
+}
+
+/// Forms or joins the cluster. A node that has just started responds a moment before it accepts that.
+async fn enter_cluster(request: &ApiRequest, konsul: &Client) -> anyhow::Result<()> {
+    let end = Instant::now() + START;
+    loop {
+        match konsul.json::<Value>(request).await {
+            Err(error) if error.to_string().contains("busy: starting") && Instant::now() < end => sleep(LOOK).await,
+            entered => return Ok(entered.map(drop)?),
+        }
+    }
 }
 
 fn in_words(Prepared { host, stays_behind, token }: &Prepared) -> String {
