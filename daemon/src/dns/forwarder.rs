@@ -262,7 +262,7 @@ impl Forwarder {
                 more.await;
                 continue;
             }
-            let receiving = self.upstream.watch(REPLY_MAX, self.receive(&questions, request));
+            let receiving = self.upstream.moved().run_until_cancelled_owned(self.receive(&questions, request));
             let ended = tokio::select! {
                 ended = receiving => ended,
                 () = more => {

@@ -12,7 +12,7 @@ use crate::http::protocol::query::ReadOptions;
 use crate::http::protocol::upload::{self, Limit, Upload};
 use crate::http::proxy::forwarded_read::{Digest, ForwardedRead};
 use crate::http::proxy::kept_answers::{ANSWER_BYTES_MAX, Aged};
-use crate::http::proxy::relay::{FORWARDED_MAX, NoResponse, Relay, WHOLE_BYTES_MAX};
+use crate::http::proxy::relay::{NoResponse, Relay, WHOLE_BYTES_MAX};
 use crate::http::proxy::shared_question::Place;
 use crate::http::route::{Errors, Method, Reads, Route};
 use crate::http::waiter::Waiter;
@@ -25,6 +25,8 @@ use std::time::{Duration, Instant};
 
 /// The size up to which this host receives a whole body before it sends the request.
 const SHORT: Limit = Limit { bytes_max: 64 << 10, advice: "" };
+/// While this host stops, a blocking query waits this long for the current data.
+const LAST_READ_TIMEOUT: Duration = Duration::from_millis(600);
 /// The routes whose answers can be kept current.
 const FOLLOWED: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/kv/", "/v1/session/"];
 
@@ -54,8 +56,7 @@ pub(crate) async fn forward(agent: &AgentNode, route: &Route, request: &ApiReque
         return agent.relay.send(request, WHOLE_BYTES_MAX, None).await.map_err(failed);
     };
     let answered = match read.waits {
-        Waits::Shared => shared(agent, &read).await,
-        Waits::Alone => agent.relay.clone().watch(read.forwarded.clone(), read.kept_as).await,
+        Waits::Shared | Waits::Alone => blocking(agent, &read).await,
         Waits::No => {
             let request = if reach == Reach::NoLeader {
                 read.forwarded.request()
@@ -72,7 +73,7 @@ pub(crate) async fn forward(agent: &AgentNode, route: &Route, request: &ApiReque
     match answered {
         Ok(error) if error.status().is_server_error() => Ok(read.news(agent).unwrap_or(error)),
         Ok(answer) => Ok(answer),
-        Err(NoResponse::Full) => Err(failed(NoResponse::Full)),
+        Err(full @ NoResponse::Full(_)) => Err(failed(full)),
         Err(why) => read.kept(agent).ok_or_else(|| failed(why)),
     }
 }
@@ -93,9 +94,9 @@ fn unchanged(method: Method, request: &ApiRequest<'_>, body: Upload) -> Request<
 
 fn error(why: NoResponse, method: Method, waited: Duration) -> ApiError {
     match (why, method) {
-        (NoResponse::Full, _) => ApiError::no_cluster(format!(
-            "{FORWARDED_MAX} requests of this host are already waiting for a server; retry later"
-        )),
+        (NoResponse::Full(max), _) => {
+            ApiError::no_cluster(format!("{max} requests of this host are already waiting for a server; retry later"))
+        }
         (NoResponse::Lost, Method::Put | Method::Post | Method::Delete) => {
             ApiError::Propose(NotCommitted::OutcomeUnknown { waited_ms: millis(waited) })
         }
@@ -216,37 +217,51 @@ fn consistency(agent: &AgentNode, request: &ApiRequest<'_>, options: ReadOptions
 }
 
 /// Sends a read for several clients. A long answer is not shared.
-async fn ask_for_all(
-    relay: Relay,
-    request: Request<upstream::Body>,
-    kept_as: Option<Digest>,
-    limits: LiveLimits,
-) -> SharedAnswer {
-    let answer = body::copy(&relay.send(request, ANSWER_BYTES_MAX, kept_as).await?);
+async fn ask_for_all(relay: Relay, read: ForwardedRead, kept_as: Option<Digest>, limits: LiveLimits) -> SharedAnswer {
+    let answer = body::copy(&relay.current(&read, kept_as).await?);
     // Counted once, regardless of the number of clients.
     Ok(answer.map(|answer| answer.map(|body| limits.count_final(body))))
 }
 
-/// Returns the answer to a blocking query. Clients with equal queries share it.
-async fn shared(agent: &AgentNode, read: &Read<'_>) -> Result<Response<Body>, NoResponse> {
+/// Returns the answer to a blocking query. When this host stops, that is the current data.
+async fn blocking(agent: &AgentNode, read: &Read<'_>) -> Result<Response<Body>, NoResponse> {
     let _counted = Waiter::count(&agent.host.metrics.http.blocking_queries);
+    let answered = async {
+        let answer = if read.waits == Waits::Shared {
+            shared(agent, read).await
+        } else {
+            let watching = Box::pin(agent.relay.clone().watch(read.forwarded.clone(), read.kept_as));
+            agent.stop.run_until_cancelled(watching).await
+        };
+        match answer {
+            Some(answer) => answer,
+            None => agent.relay.current(&read.forwarded, read.kept_as).await,
+        }
+    };
+    let overdue = async {
+        agent.stop.cancelled().await;
+        tokio::time::sleep(LAST_READ_TIMEOUT).await;
+    };
+    tokio::select! {
+        biased;
+        answer = answered => answer,
+        () = overdue => Err(NoResponse::NoServer),
+    }
+}
+
+/// Returns the answer that clients with equal queries share. Returns `None` if it is too long for that, or if this host stops.
+async fn shared(agent: &AgentNode, read: &Read<'_>) -> Option<Result<Response<Body>, NoResponse>> {
     let relay = &agent.relay;
-    let at_once = read.forwarded.at_once();
     let place = agent.questions.ask(
         read.forwarded.digest(),
         relay.clone().watch(read.forwarded.clone(), read.kept_as),
-        ask_for_all(relay.clone(), at_once.request(), read.kept_as, agent.host.limits.clone()),
+        ask_for_all(relay.clone(), read.forwarded.clone(), read.kept_as, agent.host.limits.clone()),
     );
-    let answer = match place {
+    match place {
         Place::First(answer) => answer.await.ok(),
         Place::InGroup(mut answer) => {
             let answer = answer.wait_for(Option::is_some).await.ok().and_then(|answer| answer.clone());
             answer.and_then(Result::transpose).map(|answer| answer.map(|whole| whole.map(Body::Whole)))
         }
-    };
-    match answer {
-        Some(answer) => answer,
-        // The answer is too long to be shared, or this host stops.
-        None => relay.send(at_once.request(), ANSWER_BYTES_MAX, read.kept_as).await,
     }
 }

@@ -176,7 +176,7 @@ impl Joined {
         let reload = reloader.handle(&hangups);
         tasks.spawn(reloader.run(hangups, stop.clone()));
         let tls = AgentTls::new(&identity.key_pem, &identity.name).map_err(TransportError::from)?;
-        let upstream = Upstream::new(tls, identity.pin, identity.servers.clone(), tasks.clone());
+        let upstream = Upstream::new(tls, identity.pin, identity.servers.clone(), tasks.clone(), http_runtime.clone());
         let catalog = RemoteCatalog::new(&identity.name, clock, upstream.clone(), config.raft.hold);
         let catalog = Arc::new(catalog.of_new_host(is_first_use));
         let (agent, checks) = build::agent(&config, catalog.clone(), &metrics, &reload);

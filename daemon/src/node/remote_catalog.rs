@@ -35,7 +35,6 @@ const REVOKED: &str = "x-konsul-revoked";
 const SINCE: &str = "x-konsul-since";
 const DNS_RIGHTS: &str = "x-konsul-dns-rights";
 const CONTACTS: &str = "x-konsul-contacts";
-const CONNECTIONS: &str = "x-konsul-connections";
 const DATACENTER: &str = "x-konsul-datacenter";
 const EXISTED: &str = "x-konsul-existed";
 /// Pause before the next request after a failure. It doubles with each failure. It stays short, because a host that returns after an outage
@@ -179,7 +178,7 @@ impl RemoteCatalog {
     /// Waits for a change of the rows, and returns the headers of the answer.
     async fn poll(&self) -> Result<HeaderMap, PollError> {
         let known = self.rows.borrow().clone();
-        let answer = self.ask_for_rows(&known).await?;
+        let answer = self.upstream.ask_for_change(self.rows_request(&known)?).await.ok_or(PollError::Silent)??;
         match answer.status() {
             StatusCode::OK => {
                 let written = known.written;
@@ -195,20 +194,19 @@ impl RemoteCatalog {
         Ok(answer.into_parts().0.headers)
     }
 
-    /// Asks a server for the rows. It answers as soon as they differ from the known ones.
-    async fn ask_for_rows(&self, known: &OwnRows) -> Result<Response<Bytes>, PollError> {
+    /// Returns the request for the rows. A server answers as soon as they differ from the known ones.
+    fn rows_request(&self, known: &OwnRows) -> Result<hyper::Request<upstream::Body>, PollError> {
         let hash = known.hash.map(|hash| hex(&hash)).unwrap_or_default();
         let (since, contacts) = (known.since("&")?, self.contacts.load(Ordering::Relaxed));
         let path = format!("/v1/internal/agent/rows?hash={hash}{since}&contacts={contacts}&{}", self.process());
-        let request = upstream::request(Method::GET, &path, Bytes::new())?;
-        Ok(self.upstream.ask_for_change(request).await.ok_or(PollError::Silent)??)
+        Ok(upstream::request(Method::GET, &path, Bytes::new())?)
     }
 
     /// Returns the rows in an answer, which may only contain what has changed since the known ones. If rows were removed, asks for all.
     async fn complete(&self, known: &OwnRows, answer: &Response<Bytes>) -> Result<OwnRows, PollError> {
         match received(answer, &known.rows) {
             Err(RowsError::Incomplete) => {
-                let answer = self.ask_for_rows(&OwnRows::default()).await?;
+                let answer = self.upstream.ask(self.rows_request(&OwnRows::default())?).await?;
                 if answer.status() != StatusCode::OK {
                     return Err(PollError::Refused { status: answer.status(), text: text(&answer) });
                 }
@@ -232,9 +230,6 @@ impl RemoteCatalog {
         let contacts = header(CONTACTS).and_then(|number| number.parse().ok());
         self.contacts.store(contacts.unwrap_or_default(), Ordering::Relaxed);
         self.upstream.learn_dns_rights(header(DNS_RIGHTS).and_then(|rights| rights.parse().ok()));
-        if let Some(most) = header(CONNECTIONS).and_then(|most| most.parse().ok()) {
-            self.upstream.learn_connections(most);
-        }
         let Some(pin) = header(PIN).and_then(|pin| from_hex(pin.as_bytes())) else { return false };
         let servers: Vec<String> =
             header(SERVERS).into_iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
@@ -278,7 +273,7 @@ impl RemoteCatalog {
         let request =
             upstream::request(method, path, body).map_err(|too_long| CatalogError::Failed(too_long.into()))?;
         let answer = self.upstream.holding(self.hold).ask(request).await.map_err(|error| match error {
-            UpstreamError::NoServer { .. } => no_leader(began.elapsed()),
+            UpstreamError::NoServer { .. } | UpstreamError::Full { .. } => no_leader(began.elapsed()),
             UpstreamError::Lost => outcome_unknown(began.elapsed()),
         })?;
         if answer.status() == StatusCode::OK { Ok(answer) } else { Err(refused(&answer, began.elapsed())) }

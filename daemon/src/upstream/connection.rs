@@ -1,4 +1,4 @@
-//! A connection to a server. While a request waits for a change, this host and the server show each other that they are alive.
+//! A connection with HTTP/1.1. While a request waits for a change, this host and the server show each other that they are alive.
 //!
 //! The host sends an empty line, which HTTP allows between two requests, and the server confirms it with status 102. This takes far less
 //! time than another request.
@@ -30,16 +30,6 @@ const CONFIRMED_WITHIN: Duration = Duration::from_millis(1_750);
 pub(super) struct Connection {
     pub(super) requests: SendRequest<Body>,
     pub(super) line: Line,
-    pub(super) purpose: Purpose,
-}
-
-/// The requests for which a connection is used. After most other requests, a server no longer confirms empty lines on a connection, so the
-/// host would have to repeat its request every three seconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
-    /// Requests during which this host shows that it is alive.
-    Heartbeats,
-    Others,
 }
 
 /// A stream in both directions.

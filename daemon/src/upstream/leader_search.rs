@@ -1,13 +1,13 @@
 //! Looks for a server with a leader while the one in use has none.
 //!
-//! This host stays with its server until another one has shown that it has a leader. Each change of the server opens a connection for each
-//! blocking query again, and these handshakes would delay the election.
+//! This host stays with its server until another one has shown that it has a leader. Each change of the server repeats all
+//! blocking queries, which would delay the election.
 
-use super::{Connection, Purpose, RECONNECT_MAX, Upstream, request, whole};
+use super::{Body, Connection, RECONNECT_MAX, Upstream, request, whole};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use hyper::{Method, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -23,6 +23,10 @@ pub fn lacks_leader(response: &Response<Bytes>) -> bool {
     response.status() == StatusCode::INTERNAL_SERVER_ERROR && response.body() == "No cluster leader"
 }
 
+pub(super) fn leader_request() -> Request<Body> {
+    request(Method::GET, LEADER, Bytes::new()).expect("the path is valid")
+}
+
 fn names_leader(response: &Response<Bytes>) -> bool {
     response.status() == StatusCode::OK && response.body().trim_ascii() != b"\"\""
 }
@@ -31,8 +35,8 @@ impl Upstream {
     /// Whenever the server in use reports that it has no leader, changes to the first other one that has a leader.
     pub async fn seek_leader(self) {
         let known = || {
-            let pool = self.pool();
-            (pool.heard.with_leader, BTreeSet::from_iter(pool.servers.all()))
+            let state = self.state();
+            (state.heard.with_leader, BTreeSet::from_iter(state.servers.all()))
         };
         loop {
             self.shared.leader_lost.notified().await;
@@ -47,7 +51,7 @@ impl Upstream {
                 () = outdated => {}
                 Some(server) = searches.next() => {
                     tracing::info!(server, "using a server that has a leader");
-                    self.pool().prefer(&BTreeSet::from([server.to_owned()]));
+                    self.state().prefer(&BTreeSet::from([server.to_owned()]));
                     self.shared.leader_found.notify_waiters();
                 }
             }
@@ -76,10 +80,10 @@ impl Upstream {
     pub(super) async fn has_leader(&self, server: &str, kept: &mut Option<Connection>) -> Option<bool> {
         let mut connection = match kept.take() {
             Some(connection) => connection,
-            None => self.connect(server, Purpose::Others).await.ok()?,
+            None => self.connect(server, RECONNECT_MAX).await.ok()?,
         };
         connection.requests.ready().await.ok()?;
-        let response = connection.requests.send_request(request(Method::GET, LEADER, Bytes::new()).ok()?).await;
+        let response = connection.requests.send_request(leader_request()).await;
         let response = whole(response.ok()?).await.ok()?;
         *kept = Some(connection);
         Some(names_leader(&response))
@@ -88,7 +92,7 @@ impl Upstream {
     /// Returns whether the server in use has a leader.
     async fn uses_leader(&self) -> bool {
         let answer = timeout(PAUSE_MIN, async {
-            let response = self.watching().send(request(Method::GET, LEADER, Bytes::new()).ok()?).await;
+            let response = self.watching().send(leader_request()).await;
             whole(response.ok()?).await.ok()
         });
         answer.await.ok().flatten().is_some_and(|response| names_leader(&response))

@@ -1,31 +1,40 @@
 //! Prefers near servers. If a cluster has servers in two sites, its hosts would otherwise use the distant ones as often as their own.
+//!
+//! Among the near ones, a host returns to the one that it ranks first. Otherwise the server that was restarted last would have no agents.
 
-use super::{CONNECT_MAX, Purpose, Upstream};
+use super::{CONNECT_MAX, Upstream};
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
-/// How often this host looks whether it uses another server now, and how many looks later it measures again in any case.
-const LOOK: Duration = Duration::from_secs(30);
-const LOOKS_MAX: usize = 20;
+/// How often this host checks whether it uses another server now, on average. Hosts that left a server together do not return together.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// After this many checks, it measures again in any case.
+const CHECKS_MAX: usize = 20;
 /// Servers are equally near if the times to connect differ by less. It covers a busy server on the same network.
 const SLACK: Duration = Duration::from_millis(10);
 
 impl Upstream {
     /// Measures at intervals how long each server takes to accept a connection, and uses the near ones first.
     pub async fn prefer_near_servers(self) {
+        let mut backoff = 1;
         loop {
-            let servers = self.pool().servers.all();
+            let (servers, mut checks) = (self.state().servers.all(), CHECKS_MAX);
             if servers.len() > 1 {
                 let times = join_all(servers.into_iter().map(|server| self.measured(server))).await;
-                if self.pool().prefer(&near(times)) {
-                    tracing::info!(server = self.server(), "using a server that is nearer");
+                let mut state = self.state();
+                if state.prefer(&near(times.clone())) {
+                    tracing::info!(server = state.servers.current(), "using the preferred one of the near servers");
                 }
+                let awaits_better =
+                    times.iter().any(|(server, time)| time.is_none() && state.servers.ranks_higher(server));
+                (checks, backoff) =
+                    if awaits_better { (backoff, CHECKS_MAX.min(backoff * 2)) } else { (CHECKS_MAX, 1) };
             }
             let used = self.server();
-            for _ in 0..LOOKS_MAX {
-                sleep(LOOK).await;
+            for _ in 0..checks {
+                sleep(CHECK_INTERVAL.mul_f64(rand::random_range(0.5..1.5))).await;
                 if self.server() != used {
                     break;
                 }
@@ -36,9 +45,9 @@ impl Upstream {
     /// Returns the time to connect. A server without a leader has none, so that this host does not return to one that it had to leave.
     async fn measured(&self, server: String) -> (String, Option<Duration>) {
         let began = Instant::now();
-        let connected = timeout(CONNECT_MAX, self.connect(&server, Purpose::Others)).await;
+        let connected = self.connect(&server, CONNECT_MAX).await;
         let time = began.elapsed();
-        let Ok(Ok(connection)) = connected else { return (server, None) };
+        let Ok(connection) = connected else { return (server, None) };
         let has_leader = timeout(CONNECT_MAX, Box::pin(self.has_leader(&server, &mut Some(connection)))).await;
         (server, (has_leader == Ok(Some(true))).then_some(time))
     }

@@ -1,38 +1,51 @@
 //! The order in which this host uses the servers of its cluster.
 
 use rand::Rng;
-use rand::seq::SliceRandom as _;
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
-/// The servers, each as `host:port`. The first one is in use, and the others replace it in their order. The order is random, so that the
-/// hosts of a cluster are spread over all servers, also after one of them has failed.
+/// The servers, each as `host:port`.
 #[derive(Debug)]
-pub(super) struct Servers(Vec<String>);
+pub(super) struct Servers {
+    /// The first one is in use, and the others replace it in their order.
+    order: Vec<String>,
+    /// Each host ranks the servers in a random way of its own (rendezvous hashing). So hosts spread evenly over any set of servers.
+    seed: u64,
+}
 
 /// Number of servers up to which found ones are added.
 const SERVERS_MAX: usize = 32;
 
 impl Servers {
-    pub(super) fn new(mut servers: Vec<String>, random: &mut impl Rng) -> Servers {
-        servers.shuffle(random);
-        Servers(servers)
+    pub(super) fn new(servers: Vec<String>, random: &mut impl Rng) -> Servers {
+        Servers::ranked(servers, random.next_u64())
+    }
+
+    fn ranked(mut order: Vec<String>, seed: u64) -> Servers {
+        order.sort_by_key(|server| rank(seed, server));
+        Servers { order, seed }
+    }
+
+    /// Returns whether this host would rather use this server than the one in use.
+    pub(super) fn ranks_higher(&self, server: &str) -> bool {
+        self.current().is_some_and(|current| rank(self.seed, server) < rank(self.seed, current))
     }
 
     /// Returns the server in use.
     pub(super) fn current(&self) -> Option<&str> {
-        self.0.first().map(String::as_str)
+        self.order.first().map(String::as_str)
     }
 
     /// Returns the servers in the order in which to try them.
     pub(super) fn all(&self) -> Vec<String> {
-        self.0.clone()
+        self.order.clone()
     }
 
     /// Stops using this server. Returns whether it was in use.
     pub(super) fn leave(&mut self, server: &str) -> bool {
         let was_current = self.current() == Some(server);
         if was_current {
-            self.0.rotate_left(1);
+            self.order.rotate_left(1);
         }
         was_current
     }
@@ -40,31 +53,36 @@ impl Servers {
     /// Adds servers after the known ones.
     pub(super) fn add(&mut self, found: Vec<String>) {
         for server in found {
-            if self.0.len() < SERVERS_MAX && !self.0.contains(&server) {
-                self.0.push(server);
+            if self.order.len() < SERVERS_MAX && !self.order.contains(&server) {
+                self.order.push(server);
             }
         }
     }
 
-    /// Moves these servers to the front. Otherwise the order stays, so the server in use does too if it is one of them.
+    /// Moves these servers to the front, by their rank. The others keep their order.
     pub(super) fn prefer(&mut self, near: &BTreeSet<String>) {
-        self.0.sort_by_key(|server| !near.contains(server));
+        self.order.sort_by_key(|server| if near.contains(server) { rank(self.seed, server) } else { u64::MAX });
     }
 
     /// Replaces the list. The server in use stays in use if the new list contains it. Returns whether the list has changed.
-    pub(super) fn learn(&mut self, servers: Vec<String>, random: &mut impl Rng) -> bool {
-        let has_changed = servers.iter().collect::<BTreeSet<_>>() != self.0.iter().collect::<BTreeSet<_>>();
+    pub(super) fn learn(&mut self, servers: Vec<String>) -> bool {
+        let has_changed = servers.iter().collect::<BTreeSet<_>>() != self.order.iter().collect::<BTreeSet<_>>();
         // Without any server, this host could never learn another list.
         if !has_changed || servers.is_empty() {
             return false;
         }
-        let before = std::mem::replace(self, Servers::new(servers, random));
-        let kept = before.current().and_then(|current| self.0.iter().position(|server| server == current));
+        let before = std::mem::replace(self, Servers::ranked(servers, self.seed));
+        let kept = before.current().and_then(|current| self.order.iter().position(|server| server == current));
         if let Some(at) = kept {
-            self.0.swap(0, at);
+            self.order.swap(0, at);
         }
         true
     }
+}
+
+/// Lower is better.
+fn rank(seed: u64, server: &str) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((seed, server))
 }
 
 #[cfg(test)]
@@ -100,15 +118,32 @@ mod tests {
     }
 
     #[test]
-    fn near_servers_come_first_and_the_one_in_use_stays_if_it_is_near() {
-        let mut list = Servers(servers(&["a", "b", "c"]));
-        list.prefer(&["b", "c"].map(str::to_owned).into());
-        assert_eq!(list.all(), ["b", "c", "a"]);
-        list.leave("b");
-        list.prefer(&["b", "c"].map(str::to_owned).into());
-        assert_eq!(list.all(), ["c", "b", "a"]);
+    fn near_servers_come_first_by_their_rank() {
+        let mut list = Servers::ranked(servers(&["a", "b", "c"]), 1);
+        let [first, second, third] = list.all().try_into().unwrap();
+        let near = BTreeSet::from([second.clone(), third.clone()]);
+        list.prefer(&near);
+        assert_eq!(list.all(), servers(&[&second, &third, &first]));
+        list.leave(&second);
         list.prefer(&BTreeSet::new());
-        assert_eq!(list.current(), Some("c"));
+        assert_eq!(list.current(), Some(third.as_str()));
+        assert!(list.ranks_higher(&second) && !list.ranks_higher(&third));
+        list.prefer(&near);
+        assert_eq!(list.current(), Some(second.as_str()));
+    }
+
+    #[test]
+    fn hosts_spread_evenly_again_after_a_rolling_restart() {
+        let all = servers(&["a", "b", "c"]);
+        let mut hosts: Vec<Servers> = (0..900).map(|seed| Servers::ranked(all.clone(), seed)).collect();
+        let using =
+            |hosts: &[Servers], server: &str| hosts.iter().filter(|host| host.current() == Some(server)).count();
+        for server in &all {
+            hosts.iter_mut().for_each(|host| _ = host.leave(server));
+        }
+        assert_eq!(using(&hosts, "c"), 0);
+        hosts.iter_mut().for_each(|host| host.prefer(&all.iter().cloned().collect()));
+        assert!(all.iter().all(|server| (250..350).contains(&using(&hosts, server))));
     }
 
     #[test]
@@ -125,11 +160,11 @@ mod tests {
         let mut random = SmallRng::seed_from_u64(1);
         let mut list = Servers::new(servers(&["a", "b"]), &mut random);
         let current = list.current().unwrap().to_owned();
-        assert!(!list.learn(servers(&["b", "a"]), &mut random), "only the order differs");
-        assert!(!list.learn(Vec::new(), &mut random));
-        assert!(list.learn(servers(&["d", "c", "b", "a"]), &mut random));
+        assert!(!list.learn(servers(&["b", "a"])), "only the order differs");
+        assert!(!list.learn(Vec::new()));
+        assert!(list.learn(servers(&["d", "c", "b", "a"])));
         assert_eq!((list.current(), list.all().len()), (Some(current.as_str()), 4));
-        assert!(list.learn(servers(&["d"]), &mut random));
+        assert!(list.learn(servers(&["d"])));
         assert_eq!(list.current(), Some("d"));
     }
 }

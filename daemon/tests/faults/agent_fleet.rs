@@ -119,6 +119,8 @@ fn a_host_that_sends_too_many_requests_takes_nothing_from_hosts_with_the_same_ad
     let mut client = flooding.client();
     let refused = (0..5_000).map(|_| ask(&mut client)).find(|reply| reply.status == 429).unwrap();
     assert!(refused.text().contains(&format!("too many requests from host {}", flooding.name)), "{refused}");
+    let renewal = "/v1/session/renew/00000000-0000-0000-0000-000000000007";
+    assert!((0..100).all(|_| client.request("PUT", renewal, b"").unwrap().status == 404), "renewals count separately");
     let mut client = other.client();
     assert!((0..100).all(|_| ask(&mut client).status == 404));
 }

@@ -24,7 +24,7 @@ const SERVICE_ROUTE: &str = "/v1/health/service";
 /// Without a report of a change, the next regular response has it after this time.
 const REGULAR_RESPONSE: Duration = Duration::from_secs(60);
 
-fn wait_waiting(node: &Node, expected: u32) {
+pub(crate) fn wait_waiting(node: &Node, expected: u32) {
     wait_until(&format!("{expected} queries wait on {}", node.name), || {
         let waiting = node.metric("konsul_blocking_queries", "")?;
         so(waiting == f64::from(expected), format!("{waiting} wait"))

@@ -397,11 +397,12 @@ fn assert_writes_have_indexes_of_their_own(cluster: &Cluster) {
 #[test]
 fn reads_do_not_go_back_from_one_node_to_the_next() {
     let cluster = Cluster::start(3);
-    let stop = Arc::new(AtomicBool::new(false));
-    let (mut writer, done) = (Http::new(cluster.nodes[cluster.leader()].http), Arc::clone(&stop));
+    // The clients end when this value is dropped, also if the test fails.
+    let running = Arc::new(());
+    let (mut writer, test) = (Http::new(cluster.nodes[cluster.leader()].http), Arc::downgrade(&running));
     let writing = std::thread::spawn(move || {
         let (mut last, mut written) = (0u64, 0u64);
-        while !done.load(Ordering::Relaxed) {
+        while test.strong_count() > 0 {
             last += 1;
             match outcome(&writer.put("c", "", last.to_string().as_bytes())) {
                 Outcome::Acknowledged => written += 1,
@@ -415,12 +416,12 @@ fn reads_do_not_go_back_from_one_node_to_the_next() {
     // More entries than the nodes apply at a time keep them at different positions of the log.
     let storm = Writers::start(&cluster.addresses(), 2, "w");
     let readers = (0..12).map(|number| {
-        let (nodes, stop) = (cluster.addresses(), Arc::clone(&stop));
+        let (nodes, test) = (cluster.addresses(), Arc::downgrade(&running));
         std::thread::spawn(move || {
             let mut clients: Vec<Http> = nodes.iter().map(|node| Http::new(*node)).collect();
             let mut rng = SmallRng::seed_from_u64(number);
             let (mut last, mut reads, mut back) = ((0, 0, ""), 0u64, Vec::new());
-            while !stop.load(Ordering::Relaxed) {
+            while test.strong_count() > 0 {
                 let node = rng.random_range(0..clients.len());
                 let query = ["", "?consistent"][rng.random_range(0..2)];
                 // A busy machine may have no leader for a moment. The test only checks reads that were answered.
@@ -437,7 +438,7 @@ fn reads_do_not_go_back_from_one_node_to_the_next() {
     });
     let readers: Vec<_> = readers.collect();
     storm.wait_progress(500);
-    stop.store(true, Ordering::Relaxed);
+    drop(running);
     let results: Vec<(u64, Vec<String>)> = readers.into_iter().map(|reader| reader.join().unwrap()).collect();
     let written = writing.join().unwrap();
     let reads: u64 = results.iter().map(|(reads, _)| reads).sum();

@@ -7,6 +7,7 @@
 
 mod agent_copies;
 mod agent_fleet;
+mod agent_link;
 mod agent_outage;
 mod agent_reads;
 mod agent_traffic;

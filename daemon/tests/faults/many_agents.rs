@@ -96,7 +96,13 @@ async fn start(name: &str, token: &Token, dir: &Path) {
     let joined = timeout(JOINED_WITHIN, joining).await;
     let identity = joined.unwrap_or_else(|_elapsed| panic!("{name} has not joined in time"));
     let tls = AgentTls::new(&identity.key_pem, name).unwrap();
-    let upstream = Upstream::new(tls, identity.pin, identity.servers.clone(), TaskTracker::new());
+    let upstream = Upstream::new(
+        tls,
+        identity.pin,
+        identity.servers.clone(),
+        TaskTracker::new(),
+        tokio::runtime::Handle::current(),
+    );
     let catalog = RemoteCatalog::new(name, clock, upstream, Duration::ZERO);
     let datacenter = Datacenter::new(None, "dc1".to_owned());
     tokio::spawn(async move { catalog.follow(identity, &data_dir, &datacenter).await });

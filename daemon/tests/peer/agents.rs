@@ -4,7 +4,7 @@ use crate::fake::{CLUSTER, Server};
 use crate::own::{authority, material, transport};
 use crate::refused::SOON;
 use konsuld::peer::{Limits, Transport};
-use konsuld::tls::{AgentTls, Tls, TlsVersion};
+use konsuld::tls::{AgentProtocol, AgentTls, Tls, TlsVersion};
 use rcgen::{KeyPair, PublicKeyData as _};
 use rustls::NamedGroup;
 use sha2::{Digest as _, Sha256};
@@ -19,7 +19,7 @@ use tokio_rustls::client::TlsStream;
 
 async fn connect(server: &Server, host: &AgentTls, pin: [u8; 32]) -> io::Result<TlsStream<TcpStream>> {
     let stream = TcpStream::connect(server.address).await?;
-    host.connect(server.address.ip(), stream, pin).await
+    host.connect(server.address.ip(), stream, pin, AgentProtocol::Http2).await
 }
 
 #[tokio::test]

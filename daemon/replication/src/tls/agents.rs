@@ -19,8 +19,25 @@ use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-/// ALPN name of the protocol between a host without a server and a member, which is HTTP/1.1.
-pub const AGENT_ALPN: &[u8] = b"konsul-agent/1";
+/// The protocol of a connection between an agent and a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AgentProtocol {
+    Http1,
+    /// Since 0.5.0.
+    Http2,
+}
+
+impl AgentProtocol {
+    /// Returns its name for ALPN.
+    pub const fn name(self) -> &'static [u8] {
+        match self {
+            AgentProtocol::Http1 => b"konsul-agent/1",
+            AgentProtocol::Http2 => b"konsul-agent/2",
+        }
+    }
+}
+
+pub(super) const AGENT_ALPN: [&[u8]; 2] = [AgentProtocol::Http1.name(), AgentProtocol::Http2.name()];
 
 /// Returns the cryptography of these connections. With P-384, which the library chooses whenever both sides have it, a handshake takes
 /// several times as long, and thousands of hosts may connect at the same time.
@@ -53,11 +70,17 @@ impl AgentTls {
 
     /// The client's side of a handshake with a member of the cluster whose authority has this public key (SHA-256 of its
     /// `SubjectPublicKeyInfo`).
-    pub async fn connect(&self, address: IpAddr, stream: TcpStream, pin: [u8; 32]) -> io::Result<TlsStream<TcpStream>> {
+    pub async fn connect(
+        &self,
+        address: IpAddr,
+        stream: TcpStream,
+        pin: [u8; 32],
+        protocol: AgentProtocol,
+    ) -> io::Result<TlsStream<TcpStream>> {
         let OwnCertificate { certificate, key } = &*self.0;
         let client = by_trust(&JoinTrust::Pinned(pin), provider())?
             .with_client_auth_cert(vec![certificate.clone()], key.clone_key());
-        dial(client.map_err(io::Error::other)?, AGENT_ALPN, address, stream).await
+        dial(client.map_err(io::Error::other)?, protocol.name(), address, stream).await
     }
 }
 

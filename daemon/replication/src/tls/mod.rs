@@ -16,7 +16,7 @@ mod outgoing;
 mod secret_file;
 mod verify;
 
-pub use agents::{AGENT_ALPN, AgentTls};
+pub use agents::{AgentProtocol, AgentTls};
 pub use certificate::{Certified, Facts, MemberId, NODE_URI, NotX509, Validity, fingerprint, is_node_name, peer_of};
 pub use clients::{ClientFiles, ClientTls, ClientTlsConfig};
 pub use files::{TlsConfig, TlsError, unread_certificate};
@@ -181,7 +181,7 @@ impl Tls {
         let (key, provider) = (PrivateKeyDer::from(key), provider());
         let config = TlsConfig::in_memory(min_version);
         let shown = Shown { chain: vec![certificate.into()], key: &key, config: &config, provider: &provider };
-        let join = shown.server(TlsVersion::V1_3, WebPkiClientVerifier::no_client_auth(), Some(JOIN_ALPN))?;
+        let join = shown.server(TlsVersion::V1_3, WebPkiClientVerifier::no_client_auth(), &[JOIN_ALPN])?;
         Ok(Tls::with(Loaded { source: Source::Given { min_version }, join, member: None }))
     }
 
@@ -271,7 +271,7 @@ impl Tls {
                 "this node has no certificate yet, so it only accepts responses about joining",
             ));
         };
-        if offers_only(&start.client_hello(), AGENT_ALPN) {
+        if agents::AGENT_ALPN.iter().any(|protocol| offers_only(&start.client_hello(), protocol)) {
             let (runtime, config) = (takes_agent().map_err(io::Error::other)?, Arc::clone(&ends.agents));
             // `into_stream` computes the key exchange before it returns its future.
             let stream =
@@ -337,7 +337,8 @@ async fn dial(
     // Without this answer it took us for a member that forgot its certificate.
     if stream.get_ref().1.alpn_protocol() != Some(protocol) {
         let protocol = String::from_utf8_lossy(protocol);
-        return Err(io::Error::other(format!("the node does not support {protocol}; does it run an older version?")));
+        let text = format!("the node does not support {protocol}; does it run an older version?");
+        return Err(io::Error::new(io::ErrorKind::Unsupported, text));
     }
     Ok(stream)
 }
@@ -383,14 +384,14 @@ fn load(material: &Material, source: Source) -> Result<Loaded, TlsError> {
     // A client that pinned an authority looks for it among what is presented.
     let chain = material.chain.iter().chain(&material.bridges).chain(&material.roots).cloned().collect();
     let to_others = Shown { chain, key: &material.key, config: &config, provider: &provider };
-    let join = to_others.server(TlsVersion::V1_3, WebPkiClientVerifier::no_client_auth(), Some(JOIN_ALPN))?;
+    let join = to_others.server(TlsVersion::V1_3, WebPkiClientVerifier::no_client_auth(), &[JOIN_ALPN])?;
     let any_key = Arc::new(AnyKey(provider.signature_verification_algorithms));
     let to_agents = Shown { chain: to_others.chain.clone(), provider: &agents::provider(), ..to_others };
-    let agents = to_agents.server(TlsVersion::V1_3, any_key, Some(AGENT_ALPN))?;
+    let agents = to_agents.server(TlsVersion::V1_3, any_key, &agents::AGENT_ALPN)?;
     let to_members = Shown { chain: material.chain.clone(), ..to_others };
     let members = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build();
     let members = members.map_err(|source| TlsError::ClientVerifier { path: config.ca_file.clone(), source })?;
-    let server = to_members.server(config.min_version, members, None)?;
+    let server = to_members.server(config.min_version, members, &[])?;
     let client = to_members.client(roots)?;
     let member = Some(Ends { certified, facts, material: material.clone(), server, agents, client });
     Ok(Loaded { source, join, member })
@@ -406,12 +407,12 @@ struct Shown<'a> {
 }
 
 impl Shown<'_> {
-    /// The server's end. `protocol`: the only one of these clients; `None`: they are members.
+    /// The server's end. `protocols`: those of these clients; members have none.
     fn server(
         &self,
         min_version: TlsVersion,
         clients: Arc<dyn ClientCertVerifier>,
-        protocol: Option<&[u8]>,
+        protocols: &[&[u8]],
     ) -> Result<Arc<ServerConfig>, TlsError> {
         let mut server = ServerConfig::builder_with_provider(Arc::clone(self.provider))
             .with_protocol_versions(min_version.and_newer())
@@ -422,7 +423,7 @@ impl Shown<'_> {
         // Connections live for days, or for one question: resumption saves nothing, and a ticket would outlive its certificate.
         server.send_tls13_tickets = 0;
         server.session_storage = Arc::new(NoServerSessionStorage {});
-        server.alpn_protocols = protocol.into_iter().map(<[u8]>::to_vec).collect();
+        server.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
         Ok(Arc::new(server))
     }
 

@@ -31,6 +31,7 @@ use crate::http::routes::cluster::entry;
 use crate::http::routes::issuer;
 use crate::raft::Contact;
 use crate::telemetry::trace;
+use crate::upstream::RENEW_SESSION;
 use bytes::Bytes;
 use flate2::Compression;
 use hyper::body::Incoming;
@@ -41,6 +42,7 @@ use konsul_api::kv::LITERAL;
 use konsul_state::Index;
 use std::borrow::Cow;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::SetOnce;
 
@@ -85,7 +87,7 @@ async fn answer_parts(
     let begun = Instant::now();
     let host = node.host();
     let (route, response) =
-        match client.address().map_or(Ok(()), |from| host.limits.ask(from, client.agent().map(|host| &host.name))) {
+        match client.address().map_or(Ok(()), |from| host.limits.ask(from, rate_budget(client, parts).as_ref())) {
             Err(wait) => (None, too_often(host, client, wait)),
             Ok(()) => match trace::request(|| traceparent(&parts.headers)) {
                 None => route(node, client, parts, body).await,
@@ -101,6 +103,14 @@ async fn answer_parts(
     let response = counted(host, (&parts.method, route), response);
     metrics.count(route, response.status().as_u16(), begun.elapsed());
     response
+}
+
+/// Returns the name under which the request of an agent counts against the rate limit. Heartbeats and session renewals have a budget of their
+/// own, so that a flood of one client ends no session of its host.
+fn rate_budget(client: &Client, parts: &Parts) -> Option<Arc<str>> {
+    let (host, path) = (&client.agent()?.name, parts.uri.path());
+    let keeps_alive = path.strip_prefix(OF_AGENTS) == Some("rows") || path.starts_with(RENEW_SESSION);
+    Some(if keeps_alive { format!("{host} keep-alive").into() } else { Arc::clone(host) })
 }
 
 /// Counts a response that was written for this request alone in the memory for responses. While that memory is full, reads are refused.

@@ -3,12 +3,13 @@
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::body::Body;
 use crate::http::protocol::headers::{self, name};
+use crate::http::proxy::client_queues::{ClientQueues, FORWARDED_MAX};
 use crate::http::proxy::forwarded_read::{Digest, ForwardedRead};
 use crate::http::proxy::kept_answers::{ANSWER_BYTES_MAX, Follower, KeptAnswers};
 use crate::http::validity::Validity;
-use crate::upstream::{self, Upstream, UpstreamError};
+use crate::upstream::{self, Upstream, UpstreamError, copied};
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Either};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, DATE, EXPECT, HeaderMap, HeaderName, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE,
@@ -23,12 +24,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
-/// Requests that a host without a server forwards at the same time, except those that wait for a change. Further ones wait for a place.
-pub(crate) const FORWARDED_MAX: usize = 120;
-/// How long a request waits for a place.
-const PLACE_MAX: Duration = Duration::from_secs(7);
-/// How long a read that waits for a change waits for a place first. Then the client gets the present data, and asks again.
-const WATCH_PLACE_MAX: Duration = Duration::from_secs(10);
+/// Long responses that clients read at the same time. Each holds up to a stream's window, and together they leave half of the connection's
+/// window to other responses.
+const TRANSFERS_MAX: usize = 2_048;
 /// How long the query may take that keeps an answer current. Servers answer it after a minute at the latest, but a proxy may have dropped it
 /// without closing the connection.
 const FOLLOWED_MAX: Duration = Duration::from_secs(70);
@@ -60,8 +58,8 @@ const SERVERS_MAX: usize = 3;
 pub(crate) struct Relay {
     upstream: Upstream,
     limits: LiveLimits,
-    /// The places for requests.
-    places: Arc<Semaphore>,
+    queues: Arc<ClientQueues>,
+    transfers: Arc<Semaphore>,
     /// Owns the tasks that send long responses, and those that keep answers current.
     pub(crate) tasks: TaskTracker,
     /// The last answers to reads that may be stale.
@@ -71,8 +69,8 @@ pub(crate) struct Relay {
 /// The reason why there is no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NoResponse {
-    /// Too many requests of this host wait for a response, and none has ended in time.
-    Full,
+    /// This many requests of the same kind wait for a response.
+    Full(usize),
     /// No server has processed the request.
     NoServer,
     /// The connection was lost, so a server may have processed the request.
@@ -81,41 +79,53 @@ pub(crate) enum NoResponse {
 
 impl Relay {
     pub(crate) fn new(upstream: Upstream, limits: LiveLimits, tasks: TaskTracker) -> Relay {
-        let places = Arc::new(Semaphore::new(FORWARDED_MAX));
-        Relay { upstream, limits, places, tasks, kept: KeptAnswers::default() }
+        let transfers = Arc::new(Semaphore::new(TRANSFERS_MAX));
+        Relay { upstream, limits, queues: Arc::default(), transfers, tasks, kept: KeptAnswers::default() }
     }
 
-    /// Sends a read that waits for a change. If this host uses another server in the meantime, or if too many reads already wait, the same
+    /// Sends a read that waits for a change. If this host uses another server in the meantime, or if the connection is lost, the same
     /// read is sent without waiting. `kept_as`: identifies the read whose answer is kept.
     pub(crate) async fn watch(
         self,
         read: ForwardedRead,
         kept_as: Option<Digest>,
     ) -> Result<Response<Body>, NoResponse> {
-        match self.next(read.request(), WATCH_PLACE_MAX, kept_as).await {
+        match self.next(read.request(), kept_as).await {
+            None | Some(Err(NoResponse::Lost)) => self.current(&read, kept_as).await,
             Some(answer) => answer,
-            None => self.send(read.at_once().request(), ANSWER_BYTES_MAX, kept_as).await,
         }
     }
 
-    /// Sends a read that waits for a change. Returns `None` if too many other reads wait during all of this time, or if this host uses another
-    /// server before the answer arrives.
+    /// Ends a blocking query with the current data. All of them may end at once, so they keep their own limit, and wait in no queue.
+    pub(crate) async fn current(
+        &self,
+        read: &ForwardedRead,
+        kept_as: Option<Digest>,
+    ) -> Result<Response<Body>, NoResponse> {
+        // On the heap, so that a query stays small while it waits.
+        Box::pin(self.watching().exchange(read.at_once().request(), ANSWER_BYTES_MAX, kept_as)).await
+    }
+
+    fn watching(&self) -> Relay {
+        Relay { upstream: self.upstream.watching(), ..self.clone() }
+    }
+
+    /// Sends a read that waits for a change. Returns `None` if this host uses another server before the answer arrives.
     async fn next(
         &self,
         waiting: Request<upstream::Body>,
-        place_within: Duration,
         kept_as: Option<Digest>,
     ) -> Option<Result<Response<Body>, NoResponse>> {
-        let watching = Relay { upstream: self.upstream.watching(), ..self.clone() };
-        let exchanged = Box::pin(watching.exchange(waiting, ANSWER_BYTES_MAX, kept_as, None));
-        self.upstream.watch(place_within, exchanged).await
+        let watching = self.watching();
+        let exchanged = Box::pin(watching.exchange(waiting, ANSWER_BYTES_MAX, kept_as));
+        self.upstream.moved().run_until_cancelled(exchanged).await
     }
 
-    /// Keeps the answer to a read current as long as clients repeat it. The queries of clients have the first right to the places.
+    /// Keeps the answer to a read current as long as clients repeat it.
     pub(crate) async fn follow(self, read: ForwardedRead, mut follower: Follower) {
         while let Some(waiting) = read.next(follower.seen) {
             let answer = tokio::select! {
-                answer = timeout(FOLLOWED_MAX, self.next(waiting.request(), Duration::ZERO, None)) => answer.ok().flatten(),
+                answer = timeout(FOLLOWED_MAX, self.next(waiting.request(), None)) => answer.ok().flatten(),
                 _ = &mut follower.removed => break,
             };
             let Some(Ok(answer)) = answer else { break };
@@ -132,18 +142,15 @@ impl Relay {
         whole_max: usize,
         kept_as: Option<Digest>,
     ) -> Result<Response<Body>, NoResponse> {
-        let place = timeout(PLACE_MAX, Arc::clone(&self.places).acquire_owned()).await;
-        let place = place.map_err(|_elapsed| NoResponse::Full)?.expect("the semaphore is never closed");
-        self.exchange(request, whole_max, kept_as, Some(place)).await
+        let _turn = self.queues.turn(&request).await.ok_or(NoResponse::Full(FORWARDED_MAX))?;
+        Box::pin(self.exchange(request, whole_max, kept_as)).await
     }
 
-    /// `place`: becomes free when the whole response was sent.
     async fn exchange(
         &self,
         mut request: Request<upstream::Body>,
         whole_max: usize,
         kept_as: Option<Digest>,
-        place: Option<OwnedSemaphorePermit>,
     ) -> Result<Response<Body>, NoResponse> {
         let received = std::mem::take(request.headers_mut());
         *request.headers_mut() = end_to_end(received);
@@ -171,8 +178,13 @@ impl Relay {
             whole.shrink_to_fit();
             Body::from(whole)
         } else {
+            let counted = Arc::clone(&self.transfers).try_acquire_owned().ok();
+            // A write was already made, and its client needs the result.
+            if counted.is_none() && is_read {
+                return Err(NoResponse::Full(TRANSFERS_MAX));
+            }
             let (sender, receiver) = mpsc::channel(1);
-            self.tasks.spawn(transfer(Bytes::from(whole), body, sender, place));
+            self.tasks.spawn(transfer(Bytes::from(whole), body, sender, counted));
             Body::Stream(receiver)
         };
         let validity = Validity::of(&head.headers);
@@ -207,20 +219,11 @@ impl Relay {
 
     async fn sent(&self, request: Request<upstream::Body>) -> Result<Response<Incoming>, NoResponse> {
         self.upstream.send(request).await.map_err(|error| match error {
+            UpstreamError::Full { max } => NoResponse::Full(max),
             UpstreamError::Lost => NoResponse::Lost,
             UpstreamError::NoServer { .. } => NoResponse::NoServer,
         })
     }
-}
-
-/// Returns a copy of a request whose body is there. A long body is sent while the client sends it, and only once.
-fn copied(request: &Request<upstream::Body>) -> Option<Request<upstream::Body>> {
-    let Either::Left(body) = request.body() else { return None };
-    let mut copy = Request::new(Either::Left(body.clone()));
-    copy.method_mut().clone_from(request.method());
-    copy.uri_mut().clone_from(request.uri());
-    copy.headers_mut().clone_from(request.headers());
-    Some(copy)
 }
 
 /// Returns whether the server that sent this response seems to know a leader, and still knows this host.
@@ -261,12 +264,12 @@ async fn next(body: &mut Incoming) -> Option<io::Result<Bytes>> {
     }
 }
 
-/// Sends the rest of a long response. `first`: the part that was already received. `place`: the place of the request.
+/// Sends the rest of a long response. `first`: the part that was already received.
 async fn transfer(
     first: Bytes,
     mut body: Incoming,
     sender: mpsc::Sender<io::Result<Bytes>>,
-    place: Option<OwnedSemaphorePermit>,
+    _counted: Option<OwnedSemaphorePermit>,
 ) {
     let mut piece = Ok(first);
     loop {
@@ -283,7 +286,6 @@ async fn transfer(
             () = sender.closed() => break,
         };
     }
-    drop(place);
 }
 
 #[cfg(test)]

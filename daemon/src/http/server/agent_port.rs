@@ -1,7 +1,7 @@
 //! Serves hosts without a server. Their connections come from the port for other nodes, which has verified that the client holds its key.
 
 use super::tls_port::serve_stream;
-use super::{Backend, Server};
+use super::{Backend, Server, agent_streams};
 use crate::checks::subscribe;
 use crate::clock::places::Places;
 use crate::http::agent_contacts::CONNECTIONS_PER_HOST_MAX;
@@ -10,6 +10,8 @@ use crate::http::protocol::client::{AgentClient, Client};
 use crate::http::protocol::error::ApiError;
 use crate::peer::AgentConnection;
 use crate::raft::{Consistency, ReadError};
+use crate::tls::AgentProtocol;
+use futures_util::FutureExt as _;
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue};
@@ -28,8 +30,10 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::server::TlsStream;
 use tokio_util::task::TaskTracker;
 
-/// The most connections of all hosts without a server.
+/// The most connections of all hosts without a server, for each protocol.
 const CONNECTIONS_MAX: usize = 16_384;
+/// The most HTTP/2 connections of one host. It uses one, but former ones may still complete their requests.
+const HTTP2_PER_HOST_MAX: usize = 16;
 /// How long a host that the cluster does not know may take for its request, which is refused.
 const REFUSAL_MAX: Duration = Duration::from_secs(2);
 /// The time between the removal of a host and the end of its connections. The response to the request that removed it is sent before.
@@ -38,14 +42,16 @@ const REMOVED_MAX: Duration = Duration::from_millis(500);
 pub(super) async fn accept(mut agents: mpsc::Receiver<AgentConnection>, server: Arc<Server>, connections: TaskTracker) {
     // Counted by the key of their host.
     let places = Places::new(CONNECTIONS_MAX, CONNECTIONS_PER_HOST_MAX);
+    let http2_places = Places::new(CONNECTIONS_MAX, HTTP2_PER_HOST_MAX);
     while let Some(connection) = agents.recv().await {
         let is_reserved = crate::open_files::is_reserved(connection.stream.get_ref().0);
+        let places = if is_http2(&connection.stream) { &http2_places } else { &places };
         let Some(place) = places.enter(connection.spki).filter(|_| !is_reserved) else {
             server.refused().connections.inc();
             tracing::debug!(host = connection.name, "too many connections from agents");
             continue;
         };
-        let serving = serve(server.clone(), connection);
+        let serving = serve(server.clone(), connection, connections.clone());
         connections.spawn(async move {
             serving.await;
             drop(place);
@@ -53,8 +59,12 @@ pub(super) async fn accept(mut agents: mpsc::Receiver<AgentConnection>, server: 
     }
 }
 
+fn is_http2(stream: &TlsStream<TcpStream>) -> bool {
+    stream.get_ref().1.alpn_protocol() == Some(AgentProtocol::Http2.name())
+}
+
 /// Serves one connection until it ends or its host is removed.
-async fn serve(server: Arc<Server>, connection: AgentConnection) {
+async fn serve(server: Arc<Server>, connection: AgentConnection, tasks: TaskTracker) {
     let AgentConnection { mut stream, address, name, spki } = connection;
     if let Err(error) = adopt(&mut stream) {
         return tracing::warn!(host = name, %error, "the connection of a host cannot be served");
@@ -64,13 +74,22 @@ async fn serve(server: Arc<Server>, connection: AgentConnection) {
     let Some(context) = waiting.member(context).await else { return };
     let host = match find(context, &name, &spki).await {
         Ok(Some(host)) => host,
+        Ok(None) if is_http2(&stream) => {
+            return drop(timeout(REFUSAL_MAX, Box::pin(agent_streams::serve(&server, stream, None, &tasks))).await);
+        }
         Ok(None) => return refuse(&server, stream).await,
         // The host uses another server.
         Err(error) => return tracing::debug!(host = name, %error, "cannot tell whether the host is in the cluster"),
     };
     let client = AgentClient { address, name: host.clone(), is_alive: AtomicBool::new(false) };
+    let client = Client::Agent(client.into());
+    let serving = if is_http2(&stream) {
+        agent_streams::serve(&server, stream, Some(client), &tasks).boxed()
+    } else {
+        serve_stream(server.clone(), stream, client, Arc::default()).boxed()
+    };
     tokio::select! {
-        () = serve_stream(server.clone(), stream, Client::Agent(client.into()), Arc::default()) => {}
+        () = serving => {}
         () = removed(context, &host, &spki) => tracing::debug!(%host, "the host was removed, so its connection ends"),
     }
 }

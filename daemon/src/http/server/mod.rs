@@ -3,6 +3,7 @@
 mod admin_socket;
 mod admission;
 mod agent_port;
+mod agent_streams;
 mod direct;
 mod half_close;
 mod probe_thread;

@@ -199,7 +199,7 @@ impl Membership {
             for member in &mut seen.members {
                 member.answers = member.leader || member.silent.is_some_and(|silent| silent < waited);
             }
-            // A new leader still searches for the end of each log, and until then every member seems to lag.
+            // A member that lags gets the same time to catch up.
             if waited >= longest || seen.members.iter().all(|member| member.answers && member.keeps_up) {
                 return Ok(Some(seen));
             }

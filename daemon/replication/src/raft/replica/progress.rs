@@ -77,6 +77,8 @@ struct History {
     commits: LogEnds,
     /// The time at which this node last took office as the leader.
     took_office: Timestamp,
+    /// The last time at which this node did not lead.
+    followed_until: Timestamp,
     /// The commit index of this leader, and the time since which it has not advanced although writes wait. It counts from the last commit,
     /// because a leader that works through a backlog commits what it is given.
     uncommitted: Option<(u64, Timestamp)>,
@@ -119,6 +121,11 @@ impl ProgressMeter {
         let unchanged = history.uncommitted.filter(|(index, _)| *index == committed);
         history.uncommitted = sample.has_uncommitted.then(|| unchanged.unwrap_or((committed, now)));
         history.transfer_time = if sample.has_uncommitted { transfer_time.min(STALLED) } else { Duration::ZERO };
+    }
+
+    /// Records that this node does not lead now.
+    pub(in crate::raft) fn note_following(&self, now: Timestamp) {
+        lock(&self.history).followed_until = now;
     }
 
     /// Returns for how long the state of this node has lacked a committed entry.
@@ -172,11 +179,13 @@ impl ProgressMeter {
     }
 
     /// Returns the progress of a member whose log ends at `matched`, as its leader knows it. The log counts even without a report: the
-    /// member may have just started, or run a version before 0.5.0. A new leader does not know the log yet.
+    /// member may have just started, or run a version before 0.5.0. A new leader first searches for the end of the log, and `matched`
+    /// is too low meanwhile. So no time before its election counts.
     pub(super) fn of_member(&self, id: u64, matched: Option<u64>, now: Timestamp) -> Progress {
         let reported = self.members(now).get(&id).map_or(UNREPORTED, |known| known.progress);
-        let missing_for =
-            matched.and_then(|matched| lock(&self.history).commits.since(now, matched)).unwrap_or_default();
+        let history = lock(&self.history);
+        let missing_since = matched.and_then(|matched| history.commits.first_beyond(matched));
+        let missing_for = missing_since.map_or(Duration::ZERO, |since| now.since(since.max(history.followed_until)));
         Progress { waited: reported.waited.max(missing_for), ..reported }
     }
 
@@ -243,6 +252,14 @@ mod tests {
         let elected = Sample { committed: 6, applied: 5, has_uncommitted: true, is_taking_office: true };
         meter.sample(at(8), elected, Duration::ZERO);
         assert_eq!(sampled(&meter, 9, [6, 5], true), 1);
+    }
+
+    #[test]
+    fn a_member_does_not_seem_stalled_while_a_new_leader_searches_for_the_end_of_its_log() {
+        let meter = ProgressMeter::default();
+        sampled(&meter, 1, [6, 6], false);
+        meter.note_following(at(60));
+        assert_eq!([61, 63].map(|s| meter.of_member(2, Some(3), at(s)).is_stalled()), [false, true]);
     }
 
     #[test]

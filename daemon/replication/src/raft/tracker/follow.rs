@@ -94,6 +94,9 @@ impl CoreFollower {
             now.state == ServerState::Leader && now.last_quorum_acked.is_none() && Vote::of(now) != Vote::Only;
         let sample =
             Sample { committed, applied, has_uncommitted: has_writes && self.replica.leads(), is_taking_office };
+        if now.state != ServerState::Leader || is_taking_office {
+            self.replica.meter().note_following(self.replica.clock.now());
+        }
         let bytes = u32::try_from(self.proposer.in_flight()).unwrap_or(u32::MAX);
         self.replica.meter().sample(self.replica.clock.now(), sample, TRANSFER_TIME_PER_BYTE * bytes);
         pace::judge(&self.replica);

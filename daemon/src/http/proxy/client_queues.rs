@@ -1,0 +1,64 @@
+//! Limits the requests that an agent forwards for each client, so that a flood waits here, and not in front of other requests at the server.
+//!
+//! Nearly all clients connect from loopback. So they are told apart by program, token and kind of request. That also lets the session renewals
+//! of a program pass its own reads and writes.
+
+use hyper::Request;
+use hyper::header::{AUTHORIZATION, HeaderName, USER_AGENT};
+use konsul_api::sync::lock;
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+
+/// Requests of one client that are forwarded at the same time, except blocking queries.
+pub(crate) const FORWARDED_MAX: usize = 120;
+/// How long a further request waits for its turn.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(7);
+
+#[derive(Default)]
+pub(crate) struct ClientQueues {
+    hasher: RandomState,
+    queues: Mutex<HashMap<u64, Arc<Semaphore>>>,
+}
+
+impl ClientQueues {
+    /// Waits until the request may be forwarded. Returns `None` if that takes too long.
+    pub(crate) fn turn<B>(&self, request: &Request<B>) -> impl Future<Output = Option<OwnedSemaphorePermit>> + use<B> {
+        let names = [USER_AGENT, AUTHORIZATION, HeaderName::from_static("x-consul-token")];
+        // For example `kv` or `session`.
+        let family = request.uri().path().split('/').nth(2);
+        let client = self.hasher.hash_one((names.map(|name| request.headers().get(name)), request.method(), family));
+        let mut queues = lock(&self.queues);
+        if queues.len() == queues.capacity() {
+            queues.retain(|_, queue| Arc::strong_count(queue) > 1);
+        }
+        let queue = Arc::clone(queues.entry(client).or_insert_with(|| Arc::new(Semaphore::new(FORWARDED_MAX))));
+        async { timeout(QUEUE_TIMEOUT, queue.acquire_owned()).await.ok()?.ok() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt as _;
+    use tokio::task::unconstrained;
+
+    fn turn(queues: &ClientQueues, program: &str, path: &str) -> Option<OwnedSemaphorePermit> {
+        let request = Request::put(path).header(USER_AGENT, program).body(()).unwrap();
+        unconstrained(queues.turn(&request)).now_or_never().flatten()
+    }
+
+    #[tokio::test]
+    async fn a_flood_delays_neither_other_programs_nor_session_renewals() {
+        let queues = ClientQueues::default();
+        let flood: Vec<_> = (0..500).map_while(|n| turn(&queues, "flood", &format!("/v1/kv/{n}"))).collect();
+        assert_eq!(flood.len(), FORWARDED_MAX);
+        assert!(turn(&queues, "flood", "/v1/session/renew/7").is_some());
+        assert!((0..1_000).all(|program| turn(&queues, &program.to_string(), "/v1/kv/a").is_some()));
+        assert!(lock(&queues.queues).len() < 20, "empty queues are removed");
+        assert!(turn(&queues, "flood", "/v1/kv/a").is_none());
+    }
+}

@@ -1,0 +1,78 @@
+//! Connections to a server before 0.5.0, which lacks HTTP/2. Each request in progress needs one of its own.
+
+use super::link::{Limits, SendFailure};
+use super::{Body, CONNECT_MAX, Upstream, since_boot};
+use hyper::body::Incoming;
+use hyper::client::conn::http1::SendRequest;
+use hyper::{Request, Response};
+use konsul_api::sync::lock;
+use std::sync::Mutex;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// Such a server accepts 2,048 connections of one host. The rest is for the requests of the host itself.
+pub(super) const LIMITS: Limits = Limits { blocking: 1_856, others: 128 };
+/// Connections that are kept for later requests.
+const IDLE_CONNECTIONS_MAX: usize = 32;
+/// An unused connection is closed after this time, because it counts towards the limit of the server.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Servers refuse more than 32 unfinished handshakes of one address.
+const HANDSHAKES_MAX: usize = 12;
+
+pub(super) struct Http1Pool {
+    /// Each connection with the time of its last use, the newest one last. Some of them still receive a response.
+    idle: Mutex<Vec<(SendRequest<Body>, Duration)>>,
+    handshakes: Semaphore,
+    /// Separate, so that blocking queries delay no other request.
+    blocking_handshakes: Semaphore,
+}
+
+impl Http1Pool {
+    pub(super) fn new(first: SendRequest<Body>) -> Http1Pool {
+        let [handshakes, blocking_handshakes] = [HANDSHAKES_MAX; 2].map(Semaphore::new);
+        Http1Pool { idle: Mutex::new(vec![(first, since_boot())]), handshakes, blocking_handshakes }
+    }
+
+    pub(super) async fn send(
+        &self,
+        upstream: &Upstream,
+        server: &str,
+        request: Request<Body>,
+    ) -> Result<Response<Incoming>, SendFailure> {
+        let Some(mut connection) = self.connection(upstream, server).await else {
+            return Err(SendFailure::Unsent(Box::new(request)));
+        };
+        let response = connection.try_send_request(request).await?;
+        let mut idle = lock(&self.idle);
+        if idle.len() < IDLE_CONNECTIONS_MAX {
+            idle.push((connection, since_boot()));
+        }
+        Ok(response)
+    }
+
+    pub(super) fn close_idle(&self, now: Duration) {
+        lock(&self.idle).retain(|(_, used)| now.saturating_sub(*used) < IDLE_TIMEOUT);
+    }
+
+    async fn connection(&self, upstream: &Upstream, server: &str) -> Option<SendRequest<Body>> {
+        if let Some(idle) = self.take() {
+            return Some(idle);
+        }
+        let handshakes = if upstream.is_watching { &self.blocking_handshakes } else { &self.handshakes };
+        let _permit = handshakes.acquire().await.ok()?;
+        if let Some(idle) = self.take() {
+            return Some(idle);
+        }
+        let connected = upstream.connect(server, CONNECT_MAX).await;
+        // The requests behind this one need not wait for the same failure.
+        connected.inspect_err(|_| handshakes.close()).ok().map(|connection| connection.requests)
+    }
+
+    /// Returns the ready connection that was used last, so that the others expire.
+    fn take(&self) -> Option<SendRequest<Body>> {
+        let mut idle = lock(&self.idle);
+        idle.retain(|(connection, _)| !connection.is_closed());
+        let at = idle.iter().rposition(|(connection, _)| connection.is_ready())?;
+        Some(idle.remove(at).0)
+    }
+}
