@@ -178,7 +178,7 @@ class Consul(System[H]):
         config = os.path.join(host.dir, "consul.json")
         settings = {
             "node_name": host.name, "data_dir": os.path.join(host.dir, "data"), "bind_addr": host.address, "client_addr": host.address,
-            "retry_join": [server.address for server in self.servers], **more,
+            "retry_join": [server.address for server in self.servers], "disable_update_check": True, **more,
         }
         with open(config, "w", encoding="utf-8") as file:
             json.dump(settings, file)
@@ -190,7 +190,8 @@ class Consul(System[H]):
 
     def configure_agents(self) -> None:
         for agent in self.agents:
-            self.configure(agent, {})
+            # By default, Consul accepts 200 connections from one address.
+            self.configure(agent, {"limits": {"http_max_conns_per_client": 15_000}})
 
     def stop(self) -> None:
         super().stop()

@@ -63,6 +63,7 @@ class Node:
         self.rpc = f"127.0.0.1:{own_port()}"
         self.config, self.log = directory / f"{self.name}.toml", directory / f"{self.name}.log"
         self.data = directory / self.name
+        self.program = ROOT / "target/debug/konsuld"
         self.process = None
         # The tests have all rights.
         self.token = ""
@@ -83,7 +84,7 @@ class Node:
         # konsuld rejects unknown variables with the prefix of its configuration.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("KONSUL_")}
         with self.log.open("a") as log:
-            self.process = subprocess.Popen([ROOT / "target/debug/konsuld", "--config", self.config],
+            self.process = subprocess.Popen([self.program, "--config", self.config],
                                             stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
 
     def is_ready(self):
