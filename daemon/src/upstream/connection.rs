@@ -6,9 +6,11 @@
 use super::reach::SILENCE_MAX;
 use super::{Body, since_boot};
 use hyper::Request;
+use hyper::client::conn::TrySendError;
 use hyper::client::conn::http1::SendRequest;
 use hyper::ext::on_informational;
 use konsul_api::sync::lock;
+use std::error::Error as _;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
@@ -30,6 +32,27 @@ const CONFIRMED_WITHIN: Duration = Duration::from_millis(1_750);
 pub(super) struct Connection {
     pub(super) requests: SendRequest<Body>,
     pub(super) line: Line,
+}
+
+/// The reason why a request has no response.
+pub(super) enum SendFailure {
+    /// The link is broken, and this request has not left the host.
+    Unsent(Box<Request<Body>>),
+    /// The link broke after the request was sent.
+    Lost,
+    /// Only this request failed, for example because its client disconnected during an upload.
+    Reset,
+}
+
+impl From<TrySendError<Request<Body>>> for SendFailure {
+    fn from(mut failed: TrySendError<Request<Body>>) -> SendFailure {
+        if let Some(request) = failed.take_message() {
+            return SendFailure::Unsent(Box::new(request));
+        }
+        let error = failed.into_error();
+        let is_reset = error.source().and_then(|cause| cause.downcast_ref()).is_some_and(h2::Error::is_reset);
+        if is_reset || error.is_user() { SendFailure::Reset } else { SendFailure::Lost }
+    }
 }
 
 /// A stream in both directions.

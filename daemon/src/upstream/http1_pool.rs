@@ -1,7 +1,8 @@
 //! Connections to a server before 0.5.0, which lacks HTTP/2. Each request in progress needs one of its own.
 
-use super::link::{Limits, SendFailure};
-use super::{Body, CONNECT_MAX, Upstream, since_boot};
+use super::connection::SendFailure;
+use super::dialer::Dialer;
+use super::{Body, CONNECT_MAX, since_boot};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper::{Request, Response};
@@ -10,8 +11,6 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Such a server accepts 2,048 connections of one host. The rest is for the requests of the host itself.
-pub(super) const LIMITS: Limits = Limits { blocking: 1_856, others: 128 };
 /// Connections that are kept for later requests.
 const IDLE_CONNECTIONS_MAX: usize = 32;
 /// An unused connection is closed after this time, because it counts towards the limit of the server.
@@ -20,6 +19,7 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const HANDSHAKES_MAX: usize = 12;
 
 pub(super) struct Http1Pool {
+    dialer: Dialer,
     /// Each connection with the time of its last use, the newest one last. Some of them still receive a response.
     idle: Mutex<Vec<(SendRequest<Body>, Duration)>>,
     handshakes: Semaphore,
@@ -28,18 +28,17 @@ pub(super) struct Http1Pool {
 }
 
 impl Http1Pool {
-    pub(super) fn new(first: SendRequest<Body>) -> Http1Pool {
+    pub(super) fn new(dialer: Dialer, first: SendRequest<Body>) -> Http1Pool {
         let [handshakes, blocking_handshakes] = [HANDSHAKES_MAX; 2].map(Semaphore::new);
-        Http1Pool { idle: Mutex::new(vec![(first, since_boot())]), handshakes, blocking_handshakes }
+        Http1Pool { dialer, idle: Mutex::new(vec![(first, since_boot())]), handshakes, blocking_handshakes }
     }
 
     pub(super) async fn send(
         &self,
-        upstream: &Upstream,
-        server: &str,
         request: Request<Body>,
+        is_blocking: bool,
     ) -> Result<Response<Incoming>, SendFailure> {
-        let Some(mut connection) = self.connection(upstream, server).await else {
+        let Some(mut connection) = self.connection(is_blocking).await else {
             return Err(SendFailure::Unsent(Box::new(request)));
         };
         let response = connection.try_send_request(request).await?;
@@ -54,16 +53,16 @@ impl Http1Pool {
         lock(&self.idle).retain(|(_, used)| now.saturating_sub(*used) < IDLE_TIMEOUT);
     }
 
-    async fn connection(&self, upstream: &Upstream, server: &str) -> Option<SendRequest<Body>> {
+    async fn connection(&self, is_blocking: bool) -> Option<SendRequest<Body>> {
         if let Some(idle) = self.take() {
             return Some(idle);
         }
-        let handshakes = if upstream.is_watching { &self.blocking_handshakes } else { &self.handshakes };
+        let handshakes = if is_blocking { &self.blocking_handshakes } else { &self.handshakes };
         let _permit = handshakes.acquire().await.ok()?;
         if let Some(idle) = self.take() {
             return Some(idle);
         }
-        let connected = upstream.connect(server, CONNECT_MAX).await;
+        let connected = self.dialer.connect(CONNECT_MAX).await;
         // The requests behind this one need not wait for the same failure.
         connected.inspect_err(|_| handshakes.close()).ok().map(|connection| connection.requests)
     }

@@ -3,11 +3,11 @@
 //! This host stays with its server until another one has shown that it has a leader. Each change of the server repeats all
 //! blocking queries, which would delay the election.
 
-use super::{Body, Connection, RECONNECT_MAX, Upstream, request, whole};
+use super::{Connection, RECONNECT_MAX, Upstream, leader_request, whole};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Response, StatusCode};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -15,16 +15,10 @@ use tokio::time::{sleep, timeout};
 /// Pause between two questions to a server. They use the same connection. The pause doubles while the server does not answer.
 const PAUSE_MIN: Duration = Duration::from_millis(1_500);
 const PAUSE_MAX: Duration = Duration::from_secs(8);
-/// Returns the address of the leader, or an empty text. It needs no token and does not wait.
-const LEADER: &str = "/v1/status/leader";
 
 /// Returns whether a server has refused a request because it has no leader.
 pub fn lacks_leader(response: &Response<Bytes>) -> bool {
     response.status() == StatusCode::INTERNAL_SERVER_ERROR && response.body() == "No cluster leader"
-}
-
-pub(super) fn leader_request() -> Request<Body> {
-    request(Method::GET, LEADER, Bytes::new()).expect("the path is valid")
 }
 
 fn names_leader(response: &Response<Bytes>) -> bool {
@@ -80,7 +74,7 @@ impl Upstream {
     pub(super) async fn has_leader(&self, server: &str, kept: &mut Option<Connection>) -> Option<bool> {
         let mut connection = match kept.take() {
             Some(connection) => connection,
-            None => self.connect(server, RECONNECT_MAX).await.ok()?,
+            None => self.dialer(server).connect(RECONNECT_MAX).await.ok()?,
         };
         connection.requests.ready().await.ok()?;
         let response = connection.requests.send_request(leader_request()).await;

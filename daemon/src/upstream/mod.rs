@@ -4,6 +4,7 @@
 //! this module does not depend on the meaning of the requests.
 
 mod connection;
+mod dialer;
 mod freshness;
 mod http1_pool;
 mod last_answers;
@@ -14,40 +15,36 @@ mod reach;
 mod servers;
 
 use crate::telemetry::chain;
-use crate::tls::{AgentProtocol, AgentTls};
+use crate::tls::AgentTls;
 use bytes::Bytes;
-use connection::{Connection, Line};
+use connection::{Connection, SendFailure};
+pub use dialer::ConnectionTasks;
+use dialer::Dialer;
 pub use freshness::Freshness;
+use futures_util::future::{self, BoxFuture, FutureExt as _};
 use http_body_util::{BodyExt as _, Either, Full};
 use hyper::body::{Body as _, Incoming};
-use hyper::client::conn::http1;
 use hyper::header::{CONNECTION, HOST, HeaderValue};
 use hyper::http::uri::InvalidUri;
-use hyper::rt::Executor as _;
 use hyper::{Method, Request, Response};
-use hyper_util::rt::TokioIo;
 use konsul_api::sync::lock;
 use konsul_state::Index;
 pub use last_answers::LastAnswers;
 pub use leader_search::lacks_leader;
-use link::{Attempt, Link, SendFailure, Transport};
-pub use link::{ConnectionTasks, HEADER_LIST_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX};
+pub use link::{HEADER_LIST_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX};
+use link::{Link, Transport};
 use reach::Heard;
 pub use reach::Reach;
-use rustix::net::sockopt;
 use rustix::time::{ClockId, clock_gettime};
 use servers::Servers;
 use std::collections::{BTreeSet, HashMap};
-use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
-use tokio::net::TcpStream;
+use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, OnceCell, Semaphore};
-use tokio::time::timeout;
-use tokio_rustls::client::TlsStream;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 /// The body of a request: bytes of this host, or the body that a client of this host sends.
 pub type Body = Either<Full<Bytes>, Incoming>;
@@ -57,11 +54,6 @@ const CONNECT_MAX: Duration = Duration::from_secs(1);
 /// Time limit for a connection after all servers have failed. Handshakes are slow if many hosts connect, and abandoning and
 /// repeating them would make that worse.
 const RECONNECT_MAX: Duration = Duration::from_secs(4);
-/// A connection is lost if the server acknowledges no data for this time.
-const SILENCE_MS_MAX: u32 = 4_000;
-/// The server has to confirm an idle connection after this time, and then once per second.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before a waiting request tries all servers again.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// How often a request is sent that servers have not processed.
@@ -94,6 +86,9 @@ pub struct Upstream {
     /// Whether the requests wait for a change. They have a limit of their own, and their failure does not change the server.
     is_watching: bool,
 }
+
+/// An attempt to open a link, which fails with the reason of the last server.
+type Attempt = future::Shared<BoxFuture<'static, Result<Arc<Link>, String>>>;
 
 struct Shared {
     tls: AgentTls,
@@ -147,6 +142,10 @@ impl State {
         if let Some(Transport::Http1(connections)) = self.link.as_ref().map(|link| &link.transport) {
             connections.close_idle(now);
         }
+    }
+
+    fn connect_timeout(&self) -> Duration {
+        if self.is_unconnected { RECONNECT_MAX } else { CONNECT_MAX }
     }
 
     fn leave(&mut self, server: &str) {
@@ -387,7 +386,7 @@ impl Upstream {
         for _ in 0..TRIES_MAX {
             let link = self.link().await?;
             let _counted = is_limited.then(|| link.admit(self.is_watching)).transpose()?;
-            request = match link.send(self, request).await {
+            request = match link.send(request, self.is_watching).await {
                 Ok(response) => {
                     if is_last(&response) {
                         self.pass_over(&link.server);
@@ -408,6 +407,69 @@ impl Upstream {
             };
         }
         Err(UpstreamError::NoServer { why: "the servers close the connections of this host".to_owned() })
+    }
+
+    /// Returns the link to the server in use. Waits for `hold`, and at least until each server could be tried.
+    async fn link(&self) -> Result<Arc<Link>, UpstreamError> {
+        let began = Instant::now();
+        loop {
+            let (attempt, servers) = {
+                let mut state = self.state();
+                if let Some(link) = &state.link {
+                    return Ok(Arc::clone(link));
+                }
+                let attempt = state.attempt.clone().unwrap_or_else(|| self.begin_attempt());
+                // A host that stops waits for its tasks, so the attempt has to end with its request.
+                state.attempt = Some(attempt.clone()).filter(|_| !self.shared.tasks.is_closed());
+                (attempt, state.servers.all())
+            };
+            let round = servers.iter().map(|_| CONNECT_MAX).sum::<Duration>() + RETRY_PAUSE;
+            let why = match timeout(self.hold.saturating_sub(began.elapsed()).max(round), attempt).await {
+                Ok(Ok(link)) => return Ok(link),
+                Ok(Err(why)) => why,
+                Err(_elapsed) => format!("no connection within {} s", began.elapsed().as_secs()),
+            };
+            if began.elapsed() >= self.hold {
+                return Err(UpstreamError::NoServer { why });
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// One task opens the link, however many requests wait, so a request that gives up does not abandon the handshake.
+    fn begin_attempt(&self) -> Attempt {
+        let task = self.shared.tasks.spawn_on(Box::pin(self.clone().try_servers()), &self.shared.runtime);
+        AbortOnDropHandle::new(task).map(|ended| ended.map_err(|stopped| stopped.to_string())?).boxed().shared()
+    }
+
+    /// Tries each server once, beginning with the one in use.
+    async fn try_servers(self) -> Result<Arc<Link>, String> {
+        let mut why = "no server is known".to_owned();
+        let mut untried = self.state().servers.all().len();
+        while untried > 0 {
+            let (moved, limit) = (self.moved(), self.state().connect_timeout());
+            let Some(server) = self.server() else { break };
+            let opened = moved.run_until_cancelled(Box::pin(Transport::open(self.dialer(&server), limit))).await;
+            let mut state = self.state();
+            match opened.filter(|_| !moved.is_cancelled()) {
+                Some(Ok(transport)) => {
+                    let link = Arc::new(Link::new(&server, transport));
+                    state.link = Some(Arc::clone(&link)).filter(|_| !self.shared.tasks.is_closed());
+                    (state.attempt, state.is_unconnected) = (None, false);
+                    return Ok(link);
+                }
+                Some(Err(error)) => {
+                    why = format!("{server}: {}", chain(&error));
+                    state.leave(&server);
+                    untried -= 1;
+                }
+                // The heartbeats have chosen another server.
+                None => {}
+            }
+        }
+        let mut state = self.state();
+        (state.attempt, state.is_unconnected) = (None, true);
+        Err(why)
     }
 
     /// Stops using a broken link. Returns `false` if another request has noticed it first.
@@ -436,9 +498,9 @@ impl Upstream {
         {
             return Ok((server.clone(), kept));
         }
-        let (limit, mut why) = (self.connect_timeout(), "no server is known".to_owned());
+        let (limit, mut why) = (self.state().connect_timeout(), "no server is known".to_owned());
         for server in servers {
-            match self.connect(&server, limit).await {
+            match self.dialer(&server).connect(limit).await {
                 Ok(connection) => {
                     self.state().is_unconnected = false;
                     return Ok((server, connection));
@@ -451,38 +513,11 @@ impl Upstream {
         Err(UpstreamError::NoServer { why })
     }
 
-    fn connect_timeout(&self) -> Duration {
-        if self.state().is_unconnected { RECONNECT_MAX } else { CONNECT_MAX }
-    }
-
-    /// Opens a connection with HTTP/1.1 within this time.
-    async fn connect(&self, server: &str, limit: Duration) -> io::Result<Connection> {
-        let tasks = self.tasks_of(server);
-        let line = Line::new(self.handshake(server, AgentProtocol::Http1, limit).await?);
-        let (requests, connection) = http1::handshake(TokioIo::new(line.clone())).await.map_err(io::Error::other)?;
-        tasks.execute(connection);
-        Ok(Connection { requests, line })
-    }
-
-    fn tasks_of(&self, server: &str) -> ConnectionTasks {
-        let stop = self.state().given_up.entry(server.to_owned()).or_default().clone();
-        ConnectionTasks { tracker: self.shared.tasks.clone(), stop }
-    }
-
-    async fn handshake(
-        &self,
-        server: &str,
-        protocol: AgentProtocol,
-        limit: Duration,
-    ) -> io::Result<TlsStream<TcpStream>> {
-        let pin = self.state().pin;
-        let connected = timeout(limit, async {
-            // The kernel of the server accepts at once, however busy the server is.
-            let stream = timeout(CONNECT_MAX, TcpStream::connect(server)).await??;
-            set_options(&stream)?;
-            self.shared.tls.connect(stream.peer_addr()?.ip(), stream, pin, protocol).await
-        });
-        connected.await.map_err(|_elapsed| io::Error::other(format!("no connection within {} s", limit.as_secs())))?
+    fn dialer(&self, server: &str) -> Dialer {
+        let mut state = self.state();
+        let stop = state.given_up.entry(server.to_owned()).or_default().clone();
+        let tasks = ConnectionTasks { tracker: self.shared.tasks.clone(), stop };
+        Dialer { server: server.to_owned(), tls: self.shared.tls.clone(), pin: state.pin, tasks }
     }
 }
 
@@ -509,6 +544,11 @@ pub fn request(method: Method, path: &str, body: impl Into<Bytes>) -> Result<Req
     Ok(request)
 }
 
+/// Asks for the address of the leader, which may be empty. It needs no token and does not wait.
+fn leader_request() -> Request<Body> {
+    request(Method::GET, "/v1/status/leader", Bytes::new()).expect("the path is valid")
+}
+
 /// Returns a copy of a request that may be processed twice.
 fn repeatable(request: &Request<Body>) -> Option<Request<Body>> {
     let is_read = request.method() == Method::GET && request.body().is_end_stream();
@@ -529,15 +569,6 @@ pub fn copied(request: &Request<Body>) -> Option<Request<Body>> {
 fn since_boot() -> Duration {
     let now = clock_gettime(ClockId::Boottime);
     Duration::try_from(now).expect("this clock starts at zero")
-}
-
-fn set_options(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
-    sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
-    sockopt::set_tcp_user_timeout(stream, SILENCE_MS_MAX)?;
-    Ok(())
 }
 
 #[cfg(test)]

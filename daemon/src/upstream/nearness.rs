@@ -45,7 +45,7 @@ impl Upstream {
     /// Returns the time to connect. A server without a leader has none, so that this host does not return to one that it had to leave.
     async fn measured(&self, server: String) -> (String, Option<Duration>) {
         let began = Instant::now();
-        let connected = self.connect(&server, CONNECT_MAX).await;
+        let connected = self.dialer(&server).connect(CONNECT_MAX).await;
         let time = began.elapsed();
         let Ok(connection) = connected else { return (server, None) };
         let has_leader = timeout(CONNECT_MAX, Box::pin(self.has_leader(&server, &mut Some(connection)))).await;

@@ -1,7 +1,10 @@
 //! Tests of the connections to servers, over streams in memory.
 
-use super::http1_pool::{Http1Pool, IDLE_TIMEOUT, LIMITS};
+use super::connection::Line;
+use super::http1_pool::{Http1Pool, IDLE_TIMEOUT};
 use super::*;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
 use rcgen::KeyPair;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 
@@ -43,7 +46,7 @@ async fn a_connection_of_a_host_that_stops_ends_after_its_response() {
 async fn a_connection_that_no_request_needs_is_closed() {
     let upstream = upstream(&TaskTracker::new());
     let mut server = exchange(&upstream).await;
-    let idle = Http1Pool::new(upstream.state().heartbeats.take().unwrap().requests);
+    let idle = Http1Pool::new(upstream.dialer(SERVER), upstream.state().heartbeats.take().unwrap().requests);
     upstream.state().link = Some(Arc::new(Link::new(SERVER, Transport::Http1(idle))));
     upstream.confirm();
     assert!(timeout(Duration::from_millis(20), server.read_u8()).await.is_err(), "it is closed at once");
@@ -56,10 +59,10 @@ async fn a_connection_that_no_request_needs_is_closed() {
 async fn a_blocking_query_beyond_the_limit_is_refused_and_other_requests_are_not() {
     let upstream = upstream(&TaskTracker::new());
     let _server = exchange(&upstream).await;
-    let idle = Http1Pool::new(upstream.state().heartbeats.take().unwrap().requests);
+    let idle = Http1Pool::new(upstream.dialer(SERVER), upstream.state().heartbeats.take().unwrap().requests);
     let link = Link::new(SERVER, Transport::Http1(idle));
     let waiting: Vec<_> = std::iter::from_fn(|| link.admit(true).ok()).collect();
-    assert_eq!(waiting.len(), LIMITS.blocking);
+    assert_eq!(waiting.len(), 1_856);
     assert_eq!(
         link.admit(true).unwrap_err().to_string(),
         "1856 requests of this host are already waiting for a server"
