@@ -95,7 +95,7 @@ fn unchanged(method: Method, request: &ApiRequest<'_>, body: Upload) -> Request<
 fn error(why: NoResponse, method: Method, waited: Duration) -> ApiError {
     match (why, method) {
         (NoResponse::Full(max), _) => {
-            ApiError::no_cluster(format!("{max} requests of this host are already waiting for a server; retry later"))
+            ApiError::no_cluster(format!("{max} requests of this kind are already waiting for a server; retry later"))
         }
         (NoResponse::Lost, Method::Put | Method::Post | Method::Delete) => {
             ApiError::Propose(NotCommitted::OutcomeUnknown { waited_ms: millis(waited) })

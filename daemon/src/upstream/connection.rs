@@ -55,6 +55,13 @@ impl From<TrySendError<Request<Body>>> for SendFailure {
     }
 }
 
+/// The reason why heartbeats are no longer confirmed.
+pub(super) enum Silence {
+    Server,
+    /// This host was paused. The server may be well.
+    OwnPause,
+}
+
 /// A stream in both directions.
 pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -75,7 +82,7 @@ impl Line {
         self,
         request: &mut Request<Body>,
         heard: H,
-    ) -> impl Future<Output = ()> + use<H> {
+    ) -> impl Future<Output = Silence> + use<H> {
         let confirmed = Arc::new(Notify::new());
         let confirm = Arc::clone(&confirmed);
         on_informational(request, move |_| confirm.notify_one());
@@ -85,12 +92,12 @@ impl Line {
                 let was_paused = || since_boot() - began > SILENCE_MAX;
                 sleep(until_together()).await;
                 if was_paused() {
-                    return;
+                    return Silence::OwnPause;
                 }
                 // If the connection has ended, the library returns an error for the request.
                 drop(self.send(b"\r\n").await);
                 if timeout(CONFIRMED_WITHIN, confirmed.notified()).await.is_err() || was_paused() {
-                    return;
+                    return if was_paused() { Silence::OwnPause } else { Silence::Server };
                 }
                 heard();
             }

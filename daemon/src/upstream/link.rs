@@ -10,8 +10,10 @@ use hyper::client::conn::http2;
 use hyper::rt::Executor as _;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use socket2::SockRef;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
+use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
@@ -23,6 +25,8 @@ pub const STREAM_WINDOW_BYTES: u32 = 512 << 10;
 pub const HEADER_LIST_BYTES_MAX: u32 = 128 << 10;
 /// The maximum of HTTP/2, so that slow readers never use up the window that all streams share.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
+/// The bytes that wait in the kernel to be sent. Streams take turns only in front of that buffer, which otherwise holds seconds of a slow link.
+const UNSENT_BYTES_MAX: u32 = 16 << 10;
 const LIMITS: Limits = Limits { blocking: 20_000, others: 4_096 };
 /// A server before 0.5.0 accepts 2,048 connections of one host. The rest is for the requests of the host itself.
 const HTTP1_LIMITS: Limits = Limits { blocking: 1_856, others: 128 };
@@ -79,6 +83,11 @@ impl Link {
     }
 }
 
+/// Prevents a long body from delaying the other streams on this socket.
+pub fn limit_unsent(socket: &TcpStream) -> io::Result<()> {
+    SockRef::from(socket).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)
+}
+
 impl Transport {
     pub(super) async fn open(dialer: Dialer, limit: Duration) -> io::Result<Transport> {
         let stream = match dialer.handshake(AgentProtocol::Http2, limit).await {
@@ -90,6 +99,7 @@ impl Transport {
             }
             Err(error) => return Err(error),
         };
+        limit_unsent(stream.get_ref().0)?;
         let (mut requests, connection) = http2::Builder::new(dialer.tasks.clone())
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

@@ -17,7 +17,7 @@ mod servers;
 use crate::telemetry::chain;
 use crate::tls::AgentTls;
 use bytes::Bytes;
-use connection::{Connection, SendFailure};
+use connection::{Connection, SendFailure, Silence};
 pub use dialer::ConnectionTasks;
 use dialer::Dialer;
 pub use freshness::Freshness;
@@ -31,7 +31,7 @@ use konsul_api::sync::lock;
 use konsul_state::Index;
 pub use last_answers::LastAnswers;
 pub use leader_search::lacks_leader;
-pub use link::{HEADER_LIST_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX};
+pub use link::{HEADER_LIST_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX, limit_unsent};
 use link::{Link, Transport};
 use reach::Heard;
 pub use reach::Reach;
@@ -56,6 +56,8 @@ const CONNECT_MAX: Duration = Duration::from_secs(1);
 const RECONNECT_MAX: Duration = Duration::from_secs(4);
 /// Pause before a waiting request tries all servers again.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// How long connections stay open after a pause of this host.
+const RESUME_GRACE: Duration = Duration::from_secs(2);
 /// How often a request is sent that servers have not processed.
 const TRIES_MAX: usize = 4;
 /// Requests of this host itself that are sent at the same time.
@@ -344,7 +346,13 @@ impl Upstream {
         let answer = tokio::select! {
             biased;
             // After a pause of this host, the answer may be old.
-            () = silent => None,
+            silence = silent => match silence {
+                Silence::Server => None,
+                Silence::OwnPause => {
+                    self.resume(&server);
+                    return None;
+                }
+            },
             answer = answered => Some(answer),
             () = moved.notified() => return None,
             () = self.shared.leader_found.notified() => return None,
@@ -359,6 +367,13 @@ impl Upstream {
             None => self.state().give_up(&server),
         }
         answer
+    }
+
+    /// Leaves the server after a pause of this host. The writes that clients sent meanwhile are on their way now, and get a moment to complete.
+    fn resume(&self, server: &str) {
+        self.pass_over(server);
+        let Some(connections) = self.state().given_up.remove(server) else { return };
+        self.shared.tasks.spawn(sleep(RESUME_GRACE).map(move |()| connections.cancel()));
     }
 
     /// Returns a handle for requests that wait for a change.

@@ -1,7 +1,7 @@
 //! All requests of an agent share one connection: many blocking queries, slow clients, and servers that stop or have another version.
 
 use crate::agent_reads::wait_waiting;
-use crate::support::agents::{WEB, agents, register, wait_addresses, wait_ready};
+use crate::support::agents::{WEB, agents, register, wait_addresses, wait_ready, wait_status};
 use crate::support::node::own_program;
 use crate::support::wait::so;
 use crate::support::{Cluster, Http, Node, ask, wait_until};
@@ -145,6 +145,18 @@ fn no_blocking_query_delays_a_stop_even_if_the_other_side_is_paused() {
         stopped.start();
         wait_ready(agent);
     }
+}
+
+#[test]
+fn writes_that_were_sent_to_a_paused_agent_succeed() {
+    let cluster = agents(1, 1);
+    let [server, agent] = [&cluster.nodes[0], &cluster.spare[0]];
+    wait_status(server, agent, "serfHealth", "passing");
+    agent.pause();
+    wait_status(server, agent, "serfHealth", "critical");
+    let writes = [(); 20].map(|()| sent(agent, "PUT /v1/kv/a", ""));
+    agent.resume();
+    assert_eq!(writes.each_ref().map(status), ["200"; 20]);
 }
 
 #[test]

@@ -11,6 +11,7 @@ use crate::http::protocol::error::ApiError;
 use crate::peer::AgentConnection;
 use crate::raft::{Consistency, ReadError};
 use crate::tls::AgentProtocol;
+use crate::upstream::limit_unsent;
 use futures_util::FutureExt as _;
 use hyper::Request;
 use hyper::body::Incoming;
@@ -99,7 +100,7 @@ fn adopt(stream: &mut TlsStream<TcpStream>) -> io::Result<()> {
     let (socket, _) = stream.get_mut();
     let same = socket.as_fd().try_clone_to_owned()?;
     *socket = TcpStream::from_std(same.into())?;
-    Ok(())
+    limit_unsent(socket)
 }
 
 /// Returns the name of the host with this key, as the cluster spells it. Returns `None` if the cluster does not know the host.
