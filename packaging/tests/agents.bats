@@ -117,6 +117,22 @@ has_ended() {
   [[ $(server_reads /v1/catalog/service/web | jq --raw-output '.[].Node') == n1 ]]
 }
 
+@test "an agent with leave_on_shutdown stays through a restart, and leaves when its host is powered off" {
+  local joined
+  on 3 sed --in-place 's/^\[cluster\]$/&\nleave_on_shutdown = true/' /etc/konsul/konsul.toml
+  on 3 systemctl start konsul.service
+  wait_until "host 3 has joined again" 30 finds 3 "1 3"
+  joined=$(server_reads /v1/catalog/node/n3 | jq --exit-status .Node.CreateIndex)
+  on 3 systemctl restart konsul.service
+  [[ $(server_reads /v1/catalog/node/n3 | jq .Node.CreateIndex) == "$joined" ]]
+  # The shutdown may end the command.
+  on 3 systemctl poweroff || true
+  wait_until "host 3 is off" 90 is_gone "$(cat "$HOSTS_DIR/3/nspawn")"
+  [[ $(server_reads /v1/catalog/node/n3) == null ]]
+  host_boot 3
+  wait_until "host 3 has joined with the token in its file" 30 finds 3 "1 3"
+}
+
 @test "a host whose agent was removed can become a server" {
   on 2 systemctl start konsul.service
   on 1 konsulctl cluster generate-token | on 2 konsulctl cluster join -
