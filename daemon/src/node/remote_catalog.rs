@@ -7,6 +7,7 @@ use crate::checks::{Catalog, CatalogError, Changes, Part, Written, rows_hash};
 use crate::clock::Clock;
 use crate::cluster::agent_entry::AgentIdentity;
 use crate::cluster::datacenter::Datacenter;
+use crate::cluster::local;
 use crate::raft::NotCommitted;
 use crate::telemetry::chain;
 use crate::upstream::{self, Upstream, UpstreamError, lacks_leader};
@@ -19,6 +20,7 @@ use konsul_api::headers::{INDEX, KNOWN_LEADER, MISSING};
 use konsul_api::text::{from_hex, hex};
 use konsul_api::time::millis;
 use konsul_state::{CatalogWrite, DecodeError, HostRows, Index, NotApplied, Proposal as _};
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -293,9 +295,19 @@ impl RemoteCatalog {
         self.ask(Method::PUT, "/v1/internal/agent/write?chosen", command).await.map(drop)
     }
 
+    fn has_catalog_address(&self) -> bool {
+        let rows = Arc::clone(&self.rows.borrow().rows);
+        rows.node().ok().flatten().is_some_and(|node| is_reached_at(node.value.address, &local::permanent_addresses()))
+    }
+
     fn subscribe(&self) -> Box<dyn Changes> {
         Box::new(RowChanges(self.rows.subscribe()))
     }
+}
+
+/// Returns whether other hosts reach this one at this address. `own`: its interfaces, and their addresses.
+fn is_reached_at(address: &str, own: &[(String, IpAddr)]) -> bool {
+    own.iter().any(|(_, ip)| !ip.is_loopback() && address.parse() == Ok(*ip))
 }
 
 /// Adopts the name of the datacenter that a server uses. Returns whether the identity has changed.
@@ -322,8 +334,13 @@ impl Catalog for RemoteCatalog {
 
     fn write<'c>(&'c self, write: &'c CatalogWrite<'c>) -> BoxFuture<'c, Result<Written, CatalogError>> {
         Box::pin(async move {
-            // A copy would change the services of the first host before the servers notice it.
-            self.upstream.no_copy().get_or_try_init(|| self.confirm()).await?;
+            // A copy would change the services of the first host before the servers notice it. But the checks of a host that clients
+            // reach at the address in the catalog are the ones that count, and after a power cut their results are urgent.
+            let no_copy = self.upstream.no_copy();
+            let is_urgent = || matches!(write, CatalogWrite::Report(_)) && self.has_catalog_address();
+            if !no_copy.initialized() && !is_urgent() {
+                no_copy.get_or_try_init(|| self.confirm()).await?;
+            }
             let mut command = Vec::new();
             write.encode(&mut command);
             let known = self.rows.borrow().clone();
@@ -446,6 +463,12 @@ mod tests {
         let mut answer = Response::new(Bytes::from_static(body.as_bytes()));
         *answer.status_mut() = status;
         answer
+    }
+
+    #[test]
+    fn a_copy_with_an_address_of_its_own_is_not_reached_in_place_of_the_original() {
+        let own = [("lo", [127, 0, 0, 1]), ("eth0", [10, 0, 0, 7])].map(|(name, ip)| (name.to_owned(), ip.into()));
+        assert_eq!(["10.0.0.7", "10.0.0.8", "127.0.0.1"].map(|known| is_reached_at(known, &own)), [true, false, false]);
     }
 
     #[test]
