@@ -58,7 +58,7 @@ const SETTINGS: &[(&str, Fate)] = &[
     ("ports.dns addresses.dns", Key("dns.listen")),
     ("bind_addr", Key("peer.listen")),
     ("ports.server", Idle("hosts reach the servers of Konsul on port 18300")),
-    ("advertise_addr advertise_addr_ipv4 advertise_addr_ipv6", Key("peer.advertise")),
+    ("advertise_addr advertise_addr_ipv4 advertise_addr_ipv6", Key("node.address")),
     ("enable_script_checks enable_local_script_checks", Key("agent.script_checks")),
     ("enable_agent_tls_for_checks", Key("agent.check_cert_file")),
     ("dns_config.node_ttl", Same("dns.node_ttl", Form::Duration)),

@@ -62,6 +62,7 @@ impl Config {
             config.set("log.level", if level == "err" { "error" } else { &level }, &format!("log_level in {origin}"));
         }
         config.set_meta(documents);
+        config.set_address(documents);
         Ok(config)
     }
 
@@ -95,6 +96,22 @@ impl Config {
         }
         if facts.has_default_token {
             self.set("http.default_token_file", DEFAULT_TOKEN, RUNNING);
+        }
+    }
+
+    /// Sets the address that Consul advertises. After other templates, the comparison of the switch reports a different address.
+    fn set_address(&mut self, documents: &[Document]) {
+        let named = |name| text(documents, name).filter(|(value, _)| !value.is_empty()).map(|found| (name, found));
+        let Some((name, (value, origin))) = named("advertise_addr").or_else(|| named("bind_addr")) else { return };
+        let ip = value.trim_matches(['[', ']']).parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified());
+        let address = match value.trim_matches(['{', '}', ' ']).split_whitespace().collect::<Vec<_>>()[..] {
+            // The argument is a regular expression.
+            ["GetInterfaceIP", pattern] => Some(pattern.trim_matches(['"', '`']).to_owned())
+                .filter(|name| name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '-')),
+            _ => ip.map(|ip| ip.to_string()),
+        };
+        if let Some(address) = address {
+            self.set("node.address", address, &format!("{name} in {origin}"));
         }
     }
 
@@ -180,5 +197,19 @@ mod tests {
             assert!(text.contains(line), "{line}\n{text}");
         }
         assert_eq!(text.parse::<toml::Table>().unwrap()["dns"]["listen"], Toml::Array(Vec::new()));
+    }
+
+    #[test]
+    fn a_host_keeps_the_address_that_consul_advertises() {
+        for (text, expected) in [
+            (r#"bind_addr = "10.0.0.1" advertise_addr = "10.0.0.2""#, Some("10.0.0.2")),
+            (r#"bind_addr = "{{ GetInterfaceIP \"eth1\" }}""#, Some("eth1")),
+            (r#"bind_addr = "10.0.0.1" advertise_addr = "{{ GetPublicIP }}""#, None),
+            (r#"bind_addr = "[::]""#, None),
+        ] {
+            let mut config = Config::default();
+            config.set_address(&[Document { origin: "a.hcl".to_owned(), settings: hcl::parse(text) }]);
+            assert_eq!(config.0.get("node.address").and_then(|(value, _)| value.as_str()), expected, "{text}");
+        }
     }
 }
