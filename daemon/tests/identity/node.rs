@@ -7,6 +7,7 @@ use konsuld::clock::rate::RateConfig;
 use konsuld::cluster::FoundingPromise;
 use konsuld::cluster::audit::Audit;
 use konsuld::cluster::ca::{SealingKeys, Subject, Term};
+use konsuld::cluster::catalog_address::OwnAddress;
 use konsuld::cluster::datacenter::ToldDatacenter;
 use konsuld::cluster::enrol::{self, Admitted, Answer, Applicant, Enroller, EnrollerParts};
 use konsuld::cluster::identity::{self, Authority, IdentityFiles, IdentityRenewer};
@@ -275,6 +276,7 @@ impl Node {
             critical_after: Duration::from_secs(8),
             audit_keep: None,
             authority: Some(authority.clone()),
+            address: OwnAddress::new(consensus.clone(), None, ([127, 0, 0, 1], 0).into()),
             agents: AgentLiveness::new(clock),
         };
         tasks.spawn(leader::run(duties, stop.clone()));
