@@ -55,7 +55,9 @@ async fn members_connect_while_many_hosts_wait_for_their_handshakes() {
     let mut hosts = JoinSet::new();
     for _ in 0..PER_ADDRESS_MAX {
         let (host, address, pin) = (host.clone(), server.address, ca.pin());
-        hosts.spawn(async move { host.connect(address.ip(), TcpStream::connect(address).await?, pin).await });
+        hosts.spawn(async move {
+            host.connect(address.ip(), TcpStream::connect(address).await?, pin, AgentProtocol::Http1).await
+        });
         timeout(SOON, server.handler.agent_handshakes.acquire()).await.expect("a host was refused").unwrap().forget();
     }
     assert!(connect(&server, &host, ca.pin()).await.is_err(), "one address has no more places");
