@@ -22,7 +22,7 @@ const RETRY: Duration = Duration::from_secs(1);
 const NEVER: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The output of a check between a reboot and its first result.
-pub(super) const REBOOTED: &str = "no result since the host has rebooted";
+pub(crate) const REBOOTED: &str = "no result since the host has rebooted";
 
 /// The catalog, and the name of this host in it.
 #[derive(Clone)]

@@ -38,6 +38,7 @@ use crate::shutdown::ReloadRequests;
 use crate::tls::CheckTls;
 use boot::NewBoot;
 use check_scheduler::{CheckScheduler, Refresh};
+pub(crate) use check_state::REBOOTED;
 use check_state::{CheckState, Home};
 use deadlines::Deadlines;
 use files::lower;
@@ -309,7 +310,8 @@ impl HostChecks {
             checks.extend(known.0.get(&lower(&format!("{SERVICE_MAINTENANCE}{}", definition.id))).cloned());
         }
         let service = rows::service(definition, Origin::Agent);
-        self.register(Some(service), checks, replace_checks, part).await
+        self.register(Some(service), checks, replace_checks, part).await?;
+        self.restart_after_reboot(&definition.checks).await
     }
 
     /// Registers a check of the host, or of a service on it.
@@ -334,11 +336,26 @@ impl HostChecks {
             }
         }
         let jobs = Jobs::of([definition]);
-        self.register(None, jobs.rows(&known, Origin::Agent), false, part).await
+        self.register(None, jobs.rows(&known, Origin::Agent), false, part).await?;
+        self.restart_after_reboot(std::slice::from_ref(definition)).await
+    }
+
+    /// Gives checks without a result since a reboot their initial status, because the application that registers them has started again.
+    async fn restart_after_reboot(&self, checks: &[CheckDefinition]) -> Result<(), ChecksError> {
+        for check in checks {
+            let live = self.live(&lower(&check.id)).filter(|live| live.newest().output == REBOOTED);
+            let (Some(live), Some(status)) = (live, check.status) else { continue };
+            if let Probe::Ttl(_) = check.job.probe {
+                self.report(&check.id, status, "").await?;
+            } else {
+                live.report(&self.shared.home, Found { status, output: String::new() }).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Refuses a check that this host may not or cannot run.
-    fn refuse_unavailable(&self, check: &CheckDefinition) -> Result<(), ChecksError> {
+    pub(crate) fn refuse_unavailable(&self, check: &CheckDefinition) -> Result<(), ChecksError> {
         let Home { catalog, node: own } = &self.shared.home;
         match &check.job.probe {
             Probe::Script { .. } if self.shared.config.scripts != ScriptChecks::All => Err(ChecksError::Scripts),

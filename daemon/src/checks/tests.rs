@@ -461,4 +461,12 @@ async fn a_check_has_to_pass_again_after_a_reboot_but_not_after_a_restart_or_an_
     running.agent.report("ttl", CheckStatus::Passing, "").await.unwrap();
     running.stop().await;
     assert_eq!(passing_after_start().await, 1, "a reboot counts once");
+
+    std::fs::write(&file, "an earlier boot").unwrap();
+    let running = start();
+    let check = CheckDefinition::parse(br#"{"Name":"ttl","Status":"passing","TTL":"1h"}"#).unwrap();
+    running.agent.register_check(&check).await.unwrap();
+    until("only the other check is critical", || state.status("hangs") == reset).await;
+    assert_eq!(state.status("ttl"), Some((CheckStatus::Passing, String::new())), "its application has started");
+    running.stop().await;
 }

@@ -30,6 +30,15 @@ pub(crate) enum Change {
 }
 
 impl Change {
+    /// Returns the checks that it registers.
+    pub(crate) fn checks(&self) -> &[CheckDefinition] {
+        match self {
+            Change::RegisterService { service, .. } => &service.checks,
+            Change::RegisterCheck(check) => std::slice::from_ref(check),
+            Change::DeregisterService(_) | Change::DeregisterCheck(_) | Change::Report { .. } => &[],
+        }
+    }
+
     /// Reads the changes that a request describes. Only a file contains several.
     pub(crate) fn requested(uri: &Uri, body: &[u8]) -> Result<Vec<Change>, ApiError> {
         let path = path::unescape(uri.path().as_bytes(), false).ok_or(ApiError::BadPath)?;

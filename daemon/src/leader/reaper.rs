@@ -3,7 +3,7 @@
 
 use super::LeaderDeps;
 use super::agents::SILENT;
-use crate::checks::Job;
+use crate::checks::{Job, REBOOTED};
 use crate::clock::Timestamp;
 use crate::raft::Consistency;
 use crate::telemetry::chain;
@@ -134,9 +134,10 @@ impl Critical {
     }
 }
 
-/// Returns how long a service may have this critical check. Returns `None` if there is no limit, or if the check is not critical.
+/// Returns how long a service may have this critical check. Returns `None` if there is no limit, or if the check has not failed.
 fn limit(check: &Check<'_>) -> Option<Duration> {
-    if check.status != CheckStatus::Critical || check.service_id.is_empty() || check.job.is_empty() {
+    let has_failed = check.status == CheckStatus::Critical && check.output != REBOOTED;
+    if !has_failed || check.service_id.is_empty() || check.job.is_empty() {
         return None;
     }
     let after = Job::decode(check.job)?.deregister_after;
@@ -226,6 +227,13 @@ mod tests {
 
     fn check<'a>(id: &'a str, service_id: &'a str, status: CheckStatus, job: &'a str) -> Check<'a> {
         Check { id, service_id, status, job, ..Check::default() }
+    }
+
+    #[test]
+    fn a_check_that_waits_for_its_first_result_after_a_reboot_deregisters_nothing() {
+        let job = job(1);
+        let limits = [REBOOTED, "TTL expired"].map(|output| limit(&Check { output, ..check("a", "web", Down, &job) }));
+        assert_eq!(limits, [None, Some(AFTER_MIN)]);
     }
 
     #[test]

@@ -74,6 +74,11 @@ fn a_server_without_a_leader_does_not_end_an_outage() {
     });
     let reply = ask(agent, "", "PUT /v1/agent/service/register", r#"{"Name":"db"}"#);
     assert_eq!((reply.status, reply.header("x-konsul-pending")), (200, Some("1")), "{reply}");
+    let script = r#"{"Name":"job","Check":{"Args":["true"],"Interval":"5s"}}"#;
+    for host in [agent, leader] {
+        let reply = ask(host, "", "PUT /v1/agent/service/register", script);
+        assert!(reply.text().contains("Scripts are disabled"), "it is not queued: {reply}");
+    }
     // While a change waits, the agent asks for a server that can make it.
     let questions = || leader.metric("konsul_http_requests_total", "/v1/internal/agent/rights").unwrap_or(0.0);
     let before = questions();

@@ -127,6 +127,7 @@ pub(super) async fn answer(node: &impl Postpones, request: &ApiRequest<'_>, body
     }
     let wanted: Vec<HostChange<'_>> = changes.iter().map(HostChange::Requested).collect();
     let is_judged = node.authorize(request, &wanted).await?;
+    changes.iter().flat_map(Change::checks).try_for_each(|check| node.context().agent.refuse_unavailable(check))?;
     let token = rights::token(&request.query, request.headers);
     let token = token.map(|token| String::from_utf8_lossy(token).into_owned());
     let is_local = matches!(request.client, Client::Local(_));
