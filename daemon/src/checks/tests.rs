@@ -456,7 +456,7 @@ async fn a_check_has_to_pass_again_after_a_reboot_but_not_after_a_restart_or_an_
 
     std::fs::write(&file, "an earlier boot").unwrap();
     let running = start();
-    let reset = Some((CheckStatus::Critical, check_state::REBOOTED.to_owned()));
+    let reset = Some((CheckStatus::Critical, REBOOTED.to_owned()));
     until("both are critical", || state.status("ttl") == reset && state.status("hangs") == reset).await;
     running.agent.report("ttl", CheckStatus::Passing, "").await.unwrap();
     running.stop().await;
