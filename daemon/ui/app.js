@@ -13,7 +13,7 @@ import { instance } from './instance.js';
 import { key } from './key.js';
 import { OUTAGE_PAUSE_MS } from './live.js';
 import { showMenu } from './menu.js';
-import { overview } from './overview.js';
+import { nextStep, overview } from './overview.js';
 import { keysOf } from './prefix.js';
 import { service } from './service.js';
 import { services } from './services.js';
@@ -133,7 +133,13 @@ function failure(error) {
     const missing = error.missing && h('p', {}, 'This needs the permission ', h('code', {}, error.missing), '.');
     return [title('You may not see this'), missing, toSignIn];
   }
-  return [title('This did not work'), h('p', {}, error.message || `Status ${error.status}`)];
+  return [
+    title('This did not work'),
+    h('p', {}, error.message || `Status ${error.status}`),
+    error.message.startsWith('No cluster leader') && nextStep('start the servers that are down', '', 'no-leader.md'),
+    error.message.includes('reaches none of its servers') &&
+      nextStep('if they run, check the connection from this host', '', 'agent-silent.md'),
+  ];
 }
 
 /** Disables what writes while the cluster takes no changes. */

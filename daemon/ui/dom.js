@@ -170,7 +170,7 @@ export function copyButton(text) {
 export const command = (text) => h('div.command', {}, h('code', {}, text), copyButton(text));
 
 /** Puts web2 before web10. */
-const COLLATOR = new Intl.Collator('en', { numeric: true });
+export const COLLATOR = new Intl.Collator('en', { numeric: true });
 
 /**
  * The order that the visitor has chosen for a table. It is the parameter `sort` of the address: the title of a column,

@@ -1,7 +1,7 @@
 /** All hosts with their role and version. Those with a problem come first, then the servers. */
 
 import { read, session } from './api.js';
-import { h, link, plural, searchField, sorter, state, steady, table, title } from './dom.js';
+import { COLLATOR, h, link, plural, searchField, sorter, state, steady, table, title } from './dom.js';
 import { live } from './live.js';
 import { allProblems } from './overview.js';
 import { may } from './sign_in.js';
@@ -76,7 +76,7 @@ function answer(all) {
 /** @param {Host} host */
 function row({ name, status, address, role, version, services }) {
   const word = status === 'unknown' ? state('unknown', 'Unknown') : condition(status);
-  const summary = h('span.said.phone', {}, [role, version].filter(Boolean).join(' '));
+  const summary = h('span.said.phone', {}, [role, version !== 'unknown' && version].filter(Boolean).join(' '));
   return { key: name, cells: [word, [link('hosts', name), summary], address, role, version, String(services)] };
 }
 
@@ -143,7 +143,7 @@ export function hosts(view) {
         role: [host.kind, !session.outage && found.get(host.name)?.role].filter(Boolean).join(', '),
       }));
       const rank = (/** @type {Host} */ host) => (hasProblem(host) ? 0 : found.has(host.name) ? 1 : 2);
-      all = order(described.sort((a, b) => rank(a) - rank(b)));
+      all = order(described.sort((a, b) => rank(a) - rank(b) || COLLATOR.compare(a.name, b.name)));
       draw();
       if (found.size && Date.now() - versionsAsked >= VERSIONS_INTERVAL_MS) readVersions();
     },

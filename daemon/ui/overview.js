@@ -156,7 +156,7 @@ function backup({ id, last_backup, last_backup_test }) {
  * @param {string} [line] the command
  * @param {string} [runbook] its file name
  */
-const nextStep = (advice, line, runbook) =>
+export const nextStep = (advice, line, runbook) =>
   h(
     'div.next',
     {},

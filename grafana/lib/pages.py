@@ -11,6 +11,7 @@ N = f'{C}, node=~"$node"'
 LEADER = f"konsul_raft_is_leader{{{C}}} == 1"
 # -1 for each server that is still a target of Prometheus, and does not respond.
 DOWN = f"-1 * group by (node) (instance:konsul_member:last{{{N}}} and on (job, instance) up == 0)"
+DOWN_NOTE = "A removed server stays down while it is a target of Prometheus."
 FIRING = f'{C}, alertname=~"Konsul.*", alertstate="firing"'
 ROLES = values({
     "-1": ("down", "red"),
@@ -51,18 +52,21 @@ OVERVIEW = {
     "title": "Konsul / Raft overview",
     "description": "Does the cluster serve, what is wrong, and what do clients see? Read from the top left.",
     "panels": [
-        stat("Serves", "yes: a majority acknowledges a leader that has space and makes progress.",
+        stat("Serves", "yes: a majority acknowledges a leader that has space and makes progress."
+             " unknown: the servers have a leader, but Prometheus does not reach it.",
              of_leader(f"2 * (konsul_store_read_only{{{C}}} == 1) or 3 * sgn(konsul_raft_progress_wait_seconds{{{C}}} > 10) or {LEADER}")
-             + " or on () vector(0)",
+             + f" or on () NaN * group(konsul_raft_has_quorum{{{C}}} == 1) or on () vector(0)",
              mappings=values({"0": ("no leader", "red"), "1": ("yes", "green"), "2": ("read-only", "red"), "3": ("stalled", "red")}),
              height=5, runbook="no-leader"),
         stat("Failure tolerance", "Voters that can fail before writes stop. With 0, the next failure is an outage.",
              of_leader(f"konsul_autopilot_failure_tolerance{{{C}}}"
                        f" - (konsul_raft_voters{{{C}}} + konsul_autopilot_intended_tolerance{{{C}}} == bool 1)"),
              steps=[(None, "red"), (1, "green")], mappings=values({"-1": ("0: one voter", "green")}), height=5, runbook="quorum-at-risk"),
-        stat("Behind", "How long the oldest log entry has waited on each server. A server without a leader cannot know that.",
+        stat("Behind", "How long the oldest log entry has waited on each server. A server without a leader cannot know that."
+             f" unknown: the server is older than 0.5. {DOWN_NOTE}",
              f"-2 * group by (node) (konsul_raft_has_quorum{{{N}}} == 0)"
-             f" or max by (node) (konsul_raft_progress_wait_seconds{{{N}}}) or {DOWN}", "{{node}}", unit="s",
+             f" or max by (node) (konsul_raft_progress_wait_seconds{{{N}}}) or {DOWN}"
+             f" or NaN * group by (node) (konsul_raft_has_quorum{{{N}}})", "{{node}}", unit="s",
              steps=[(None, "green"), (2.5, "orange"), (10, "red")], mappings=values({"-1": ("down", "red"), "-2": ("no leader", "red")}),
              text="value_and_name", width=6, height=5, runbook="replication-lag"),
         stat("Last verified backup", "Time since a backup was last restored as a test.",
@@ -78,12 +82,13 @@ OVERVIEW = {
              runbook="no-leader"),
         stat("Every server healthy", "From autopilot on the leader.", of_leader(f"konsul_autopilot_healthy{{{C}}}"), mappings=YES,
              runbook="quorum-at-risk"),
-        stat("Roles", "A node that stays a candidate cannot reach a majority.",
+        stat("Roles", f"A node that stays a candidate cannot reach a majority. {DOWN_NOTE}",
              " or ".join(f'{number} * group by (node) (konsul_raft_role{{{N}, role="{role}"}} == 1)'
                          for number, role in enumerate(["follower", "leader", "candidate", "learner", "recovering"])) + f" or {DOWN}",
              "{{node}}", mappings=ROLES, text="value_and_name", width=6, runbook="frequent-elections"),
         stat("Nodes heard", "Nodes that answer Prometheus.", f"count by (cluster) (konsul_build_info{{{C}}})", runbook="node-down"),
-        stat("Problems", "They appear before their alerts fire. The web page has the details. unknown: no leader counts them.",
+        stat("Problems", "They appear before their alerts fire. The web page has the details."
+             " unknown: Prometheus reaches no leader, or the leader is older than 0.5.",
              names(f"max by (reason) (konsul_problems{{{C}}} and on (node) {LEADER}) > 0", "reason",
                    f"konsul_problems{{{C}}} and on (node) {LEADER}"), "{{reason}}",
              steps=[(None, GREY), (0, "green"), (1, "orange")], text="name", width=6),

@@ -8,7 +8,7 @@ const NO_LEADER = /^No leader$/;
 /** The address and the heading of each daily view. */
 const VIEWS = {
   overview: ['', /no leader/],
-  services: ['services/?find=batch-000', /unknown/],
+  services: ['services/', /unknown/],
   service: ['services/consul', /^consul$/],
   instance: ['instance/consul?host=n2&id=consul', /on n2$/],
   hosts: ['hosts/', /^2 of/],
