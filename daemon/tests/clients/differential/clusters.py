@@ -27,7 +27,7 @@ def start_konsul(directory: pathlib.Path, cleanup: contextlib.ExitStack) -> Side
     # A busy machine must not change the health of the agent.
     of_server = {"peer.listen": server.rpc, "peer.advertise": server.rpc, "cluster.critical_after": "10m", "raft.timing": "wan"}
     for host, node, role, settings in (("server", server, "voter", of_server), ("agent", agent, "agent", {})):
-        node.program = os.environ.get(f"KONSUL_TEST_{host.upper()}_PROGRAM", node.program)
+        node.program = pathlib.Path(os.environ.get(f"KONSUL_TEST_{host.upper()}_PROGRAM", node.program))
         ports[host] = Ports(http=int(node.address.split(":")[1]), dns=own_port())
         cluster.enter(node, role, settings | {"dns.listen": [f"127.0.0.1:{ports[host].dns}"]})
     until("Konsul has both hosts", lambda: len(server.get("/v1/health/state/passing")) == len(MEMBERS))
