@@ -58,10 +58,12 @@ reboot() {
   on 1 consul services register -name=web -port=80
   on 1 konsulctl migrate prepare
   run on 1 konsulctl --server http://127.0.0.1:18500 cluster generate-token
-  [[ $status -eq 1 && $output == *"run it there with sudo"* ]]
+  [[ $status -eq 1 && $output == *"serves no clients"* ]]
   reboot
   wait_until "Consul serves" 60 consul_serves
-  wait_until "Konsul has the service" 60 on 1 konsulctl --server http://127.0.0.1:18500 services web --passing
+  wait_until "Konsul has the service" 60 on 1 konsulctl services web --passing
+  run on 1 konsulctl --server http://127.0.0.1:18500 services web
+  [[ $status -eq 1 && $output == *"serves no clients"* ]]
 }
 
 @test "a single server is replaced, comes back, and is replaced again" {
