@@ -182,7 +182,7 @@ step_previous() {
   [[ $(cat $before/built 2>/dev/null) != "$commit" ]] || return 0
   # shellcheck source=/dev/null
   . scripts/lib/previous.bash && previous_source "$commit" $before/src &&
-    CARGO_BUILD_BUILD_DIR=$PWD/target cargo build --workspace --all-features --bin konsuld --test catalog \
+    CARGO_BUILD_BUILD_DIR=$PWD/target cargo build --workspace --all-features --features tokio/test-util --bin konsuld --test catalog \
       --config profile.dev.opt-level=0 --config profile.dev.package.konsul-replication.opt-level=0 \
       --manifest-path $before/src/Cargo.toml --target-dir $before &&
     echo "$commit" >$before/built

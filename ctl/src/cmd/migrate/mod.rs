@@ -1,21 +1,26 @@
 //! `konsulctl migrate`: replaces Consul in place. daemon/docs/internals/migration.md describes the protocol.
 //!
-//! `prepare` leaves a service on each host (`host`). `switch` and `back` only request an attempt in the cluster's `record`, and watch it.
-//! The service of one server conducts the attempt (`attempt`), and those of all hosts follow its steps.
+//! `prepare` leaves a service on each host, which runs the `protocol`. `switch` and `back` only request an attempt in the cluster's
+//! `record`, and watch it. The protocol acts through the traits of `seam`, which `host`, `cluster` and `copy` implement.
 
-mod attempt;
+mod cluster;
 mod consul;
+mod copy;
 mod host;
+mod loss;
 mod plan;
 mod prepare;
+mod protocol;
 mod record;
 mod request;
+mod seam;
 mod status;
 
 pub(crate) use host::is_konsul_aside;
 
 use crate::{context::Context, exit::Exit, journal};
-use host::Installation;
+use cluster::LiveCluster;
+use host::{Installation, LiveHost};
 
 /// `konsulctl migrate …`.
 #[derive(Debug, clap::Subcommand)]
@@ -48,10 +53,9 @@ pub(crate) async fn run(migrate: &Migrate, context: &Context) -> anyhow::Result<
         Migrate::Follow => {
             journal::connect("migrate");
             let installation = Installation::load()?;
-            tokio::select! {
-                failed = Box::pin(host::follow(&installation, konsul)) => match failed? {},
-                never = Box::pin(attempt::watch(&installation, konsul)), if installation.is_server => match never {},
-            }
+            let host = LiveHost::new(&installation, &konsul.client)?;
+            let cluster = LiveCluster { host: &installation, konsul };
+            match protocol::follow(host, &cluster, installation.report()).await? {}
         }
     }
 }

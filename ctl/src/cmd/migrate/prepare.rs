@@ -1,12 +1,17 @@
 //! `konsulctl migrate prepare`: sets up Konsul beside Consul on this host. It can be repeated until the switch.
 
 use super::{
-    attempt,
+    cluster::LiveCluster,
+    consul::raft::{self, Raft},
+    copy,
     host::{
-        self, CONFIG, Installation, PEER, Raft, Setup, Target,
+        self, CONFIG, Installation, LiveHost, PEER, Setup,
         system::{self, Readers, save, systemctl},
     },
-    record::{self, Record, Report},
+    loss::Losses,
+    protocol,
+    record::{self, Record},
+    seam::{SetupEffects, SetupStep, Target},
 };
 use crate::{
     bearer,
@@ -95,26 +100,15 @@ pub(super) async fn run(args: &Prepare, context: &Context) -> anyhow::Result<Exi
     if begins {
         check_first(host, &consul, is_first).await?;
     }
-    Box::pin(install(&setup, konsul)).await?;
-    if !is_member {
-        let request = match join.clone() {
-            Some(token) => ApiRequest::post("/v1/cluster/join").json(&JoinClusterRequest { token, via: Vec::new() })?,
-            None => ApiRequest::post("/v1/cluster/init"),
-        };
-        enter_cluster(&request.patient(START), konsul).await?;
-    }
-    Record::within(START, konsul).await?;
-    if begins {
-        Box::pin(begin(host, &consul, context)).await?;
-    }
-    Record::read(konsul).await?;
-    systemctl(&["stop", "konsul-migrate.service"]).await?;
-    // So the host counts as prepared as soon as this command returns.
-    Report { is_server: host.is_server, ..Report::default() }.write(konsul).await?;
-    systemctl(&["enable", "--now", "konsul-migrate.service"]).await?;
-    let token = if host.is_server && join.is_none() { invitation(host, konsul).await? } else { None };
-    let prepared = Prepared { host: host.name.clone(), stays_behind: host.losses.clone(), token };
-    context.output.result(&prepared, || in_words(&prepared))
+    let variables = TLS_VARIABLES.iter().filter_map(|name| Some(format!("{name}={}\n", env::var(name).ok()?)));
+    save(&system::own("environment"), variables.collect::<String>(), Readers::Root)?;
+    let invites = host.is_server && join.is_none();
+    let mut live = LiveSetup { setup: &setup, context, join, is_member, consul: begins.then_some(consul) };
+    let cluster = LiveCluster { host, konsul: context };
+    Box::pin(protocol::prepare(&mut live, &mut LiveHost::new(host, konsul)?, &cluster, &host.report())).await?;
+    let token = if invites { invitation(host, konsul).await? } else { None };
+    let prepared = Prepared { host: host.name.clone(), stays_behind: host.losses.lines(), token };
+    context.output.result(&prepared, || in_words(&prepared, &host.losses))
 }
 
 /// Forms or joins the cluster. A node that has just started responds a moment before it accepts that.
@@ -128,10 +122,10 @@ async fn enter_cluster(request: &ApiRequest, konsul: &Client) -> anyhow::Result<
     }
 }
 
-fn in_words(Prepared { host, stays_behind, token }: &Prepared) -> String {
+fn in_words(Prepared { host, token, .. }: &Prepared, losses: &Losses) -> String {
     let mut text = format!("{host} is prepared. Consul still serves its clients.\n");
-    if !stays_behind.is_empty() {
-        text.push_str(&format!("\nStays behind:\n  {}\n", stays_behind.join("\n  ")));
+    if !losses.is_empty() {
+        text.push_str(&format!("\nStays behind:\n{losses}\n"));
     }
     if let Some(token) = token {
         text.push_str(&format!(
@@ -196,36 +190,68 @@ async fn check_first(host: &Installation, consul: &Client, forms: bool) -> anyho
     Ok(())
 }
 
-/// Writes the files, and starts Konsul with them.
-async fn install(setup: &Setup, konsul: &Client) -> anyhow::Result<()> {
-    let host = &setup.installation;
-    let variables = TLS_VARIABLES.iter().filter_map(|name| Some(format!("{name}={}\n", env::var(name).ok()?)));
-    save(&system::own("environment"), variables.collect::<String>(), Readers::Root)?;
-    if Installation::load().is_ok_and(|before| before == *host) && setup.files.iter().all(|file| file.path.exists()) {
-        return Ok(());
+/// The effects of `prepare` on the real host.
+struct LiveSetup<'s> {
+    setup: &'s Setup,
+    context: &'s Context,
+    /// The join token; `None`: this host forms the cluster.
+    join: Option<String>,
+    is_member: bool,
+    /// A client with the management token, if this run begins the move or renews that token.
+    consul: Option<Client>,
+}
+
+impl SetupEffects for LiveSetup<'_> {
+    fn is_installed(&self) -> bool {
+        Installation::load().is_ok_and(|before| before == self.setup.installation)
+            && self.setup.files.iter().all(|file| file.path.exists())
     }
-    let (config, others): (Vec<_>, Vec<_>) = setup.files.iter().partition(|file| file.path == Path::new(CONFIG));
-    others.iter().try_for_each(|file| save(&file.path, &file.content, file.readers))?;
-    for file in config {
-        let draft = system::own("konsul.toml");
-        save(&draft, &file.content, Readers::Root)?;
-        let checked = system::run("konsuld", &["--check-config", "--config", &draft.display().to_string()]).await;
-        checked.map_err(|error| unmet(format!("Konsul refuses the settings of Consul: {error}")))?;
-        system::remove(&draft)?;
-        if let Ok(before) = fs::read(CONFIG) {
-            save(Path::new(&format!("{CONFIG}.before-migrate")), before, Readers::All)?;
+
+    async fn take(&mut self, step: SetupStep) -> anyhow::Result<()> {
+        let konsul = &self.context.client;
+        let host = &self.setup.installation;
+        let (config, others): (Vec<_>, Vec<_>) = self.setup.files.iter().partition(|it| it.path == Path::new(CONFIG));
+        let config = config.first().context("the setup has no configuration")?;
+        match step {
+            SetupStep::WriteFiles => {
+                others.iter().try_for_each(|file| save(&file.path, &file.content, file.readers))?;
+                let draft = system::own("konsul.toml");
+                save(&draft, &config.content, Readers::Root)?;
+                let checked =
+                    system::run("konsuld", &["--check-config", "--config", &draft.display().to_string()]).await;
+                checked.map_err(|error| unmet(format!("Konsul refuses the settings of Consul: {error}")))?;
+                system::remove(&draft)
+            }
+            SetupStep::WriteConfiguration => {
+                if let Some(before) = fs::read(CONFIG).ok().filter(|before| *before != config.content) {
+                    save(Path::new(&format!("{CONFIG}.before-migrate")), before, Readers::All)?;
+                }
+                save(&config.path, &config.content, config.readers)
+            }
+            SetupStep::RecordInstallation => {
+                let started = konsul.json_within::<Value>(&ApiRequest::get("/health/live"), START).await;
+                started.context("Konsul does not start; see `journalctl --unit konsul`")?;
+                save(&Installation::path(), serde_json::to_vec_pretty(host)?, Readers::Root)
+            }
+            SetupStep::EnterCluster if self.is_member => Ok(()),
+            SetupStep::EnterCluster => {
+                let request = match self.join.clone() {
+                    Some(token) => {
+                        ApiRequest::post("/v1/cluster/join").json(&JoinClusterRequest { token, via: Vec::new() })?
+                    }
+                    None => ApiRequest::post("/v1/cluster/init"),
+                };
+                enter_cluster(&request.patient(START), konsul).await
+            }
+            SetupStep::Begin => {
+                Record::within(START, konsul).await?;
+                if let Some(consul) = &self.consul {
+                    Box::pin(begin(host, consul, self.context)).await?;
+                }
+                Record::read(konsul).await.map(drop)
+            }
         }
-        // The side ports have to be in force before Konsul's configuration names those of Consul.
-        host.install_drop_ins()?;
-        save(&file.path, &file.content, file.readers)?;
     }
-    systemctl(&["daemon-reload"]).await?;
-    systemctl(&["stop", "konsul.service", "konsul-*.socket"]).await?;
-    systemctl(&["enable", "--now", "--no-block", "konsul.service", "konsul-backup.timer", "konsul-verify.timer"])
-        .await?;
-    let started = konsul.json_within::<Value>(&ApiRequest::get("/health/live"), START).await;
-    started.context("Konsul does not start; see `journalctl --unit konsul`")?;
-    save(&Installation::path(), serde_json::to_vec_pretty(host)?, Readers::Root)
 }
 
 /// Gives the cluster Consul's access control, which this host keeps current, and the state of the move.
@@ -242,7 +268,7 @@ async fn begin(host: &Installation, consul: &Client, context: &Context) -> anyho
     }
     record.state.coordinator.clone_from(&host.name);
     if record.index == 0 {
-        attempt::reserve_indexes(Raft::of(consul).await?.last_index + INDEX_LEAD, konsul).await?;
+        copy::reserve_indexes(Raft::of(consul).await?.last_index + INDEX_LEAD, konsul).await?;
     }
     anyhow::ensure!(record.write(konsul).await?, "another command has changed the move meanwhile; repeat this one");
     Ok(())
@@ -260,7 +286,7 @@ async fn invitation(host: &Installation, konsul: &Client) -> anyhow::Result<Opti
     if crate::cmd::discovery::import::mirror::members(&consul).await?.is_subset(&joined) {
         return Ok(None);
     }
-    let servers = attempt::servers(&consul).await?.iter().filter(|server| !joined.contains(&server.node)).count();
+    let servers = raft::servers(&consul).await?.iter().filter(|server| !joined.contains(&server.node)).count();
     let create = async |role, uses| {
         let request = JoinTokenRequest { ttl: Some("24h".to_owned()), uses, role: Some(role), autoscale: None };
         let answer: JoinTokenAnswer = konsul.json(&ApiRequest::post("/v1/cluster/join-token").json(&request)?).await?;

@@ -1,5 +1,6 @@
 //! The state of the move and the reports of the hosts, which the cluster of Konsul stores.
 
+use super::loss::{LossKind, Losses};
 use crate::{
     client::{ApiRequest, Client},
     exit::unmet,
@@ -17,9 +18,8 @@ use std::{
 };
 
 const STATE: &str = "/v1/internal/migration/state";
-/// A record has a limited size, so its lists are cut.
-const LINES_MAX: usize = 200;
-const LINE_CHARS_MAX: usize = 400;
+/// The version of the protocol that this binary speaks. 0.4.0 has version 0, which neither compares the systems nor finishes a move.
+pub(crate) const PROTOCOL_VERSION: u32 = 1;
 
 /// The step of the move. `Prepared` and `Switched` last; all others belong to an attempt to get from one of them to the other.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +28,7 @@ pub(super) enum Step {
     #[default]
     Prepared,
     Copying,
+    Comparing,
     EndingServers,
     EndingClients,
     EndingLeader,
@@ -40,9 +41,12 @@ impl Step {
     /// Returns the step to which a failed attempt returns.
     pub(super) fn origin(self) -> Self {
         match self {
-            Self::Prepared | Self::Copying | Self::EndingServers | Self::EndingClients | Self::EndingLeader => {
-                Self::Prepared
-            }
+            Self::Prepared
+            | Self::Copying
+            | Self::Comparing
+            | Self::EndingServers
+            | Self::EndingClients
+            | Self::EndingLeader => Self::Prepared,
             Self::Switched | Self::StartingConsul | Self::Holding => Self::Switched,
         }
     }
@@ -51,10 +55,15 @@ impl Step {
         self != self.origin()
     }
 
+    pub(super) fn pauses_clients(self) -> bool {
+        matches!(self, Self::EndingServers | Self::EndingClients | Self::EndingLeader | Self::Holding)
+    }
+
     pub(super) fn in_words(self) -> &'static str {
         match self {
             Self::Prepared => "Consul serves the clients",
             Self::Copying => "checking the hosts and copying, while Consul serves the clients",
+            Self::Comparing => "sending the same requests to both systems, on each host",
             Self::EndingServers => "ending Consul on its followers; writes wait",
             Self::EndingClients => "ending Consul on its clients, and copying the last changes",
             Self::EndingLeader => "ending Consul on its leader",
@@ -68,11 +77,11 @@ impl Step {
 /// The state of the move. Every change is conditional, so an attempt either succeeds or fails for all hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct State {
+pub(crate) struct State {
     pub(super) step: Step,
     /// The number of the current or last attempt.
     pub(super) attempt: u64,
-    /// The server that conducts it, and that copies access control until the switch.
+    /// The server that coordinates it, and that copies access control until the switch.
     pub(super) coordinator: String,
     /// The accessor of a management token that both systems have; `None`: Consul has no access control.
     pub(super) accessor: Option<String>,
@@ -80,12 +89,15 @@ pub(super) struct State {
     pub(super) has_one_server: bool,
     /// The hosts that do not take part.
     pub(super) without: BTreeSet<String>,
+    /// Whether the operator has accepted losses of all kinds.
     pub(super) accepts_losses: bool,
+    pub(super) accepted_kinds: BTreeSet<LossKind>,
     /// What the attempt leaves behind, or would have left behind.
-    pub(super) losses: Vec<String>,
+    #[serde(flatten)]
+    pub(super) losses: Losses,
     /// The reason why the last attempt has failed.
     pub(super) failure: Option<String>,
-    /// The time for which the last attempt kept clients from writing.
+    /// The time from the first step of the last attempt that paused clients to its decision. The hosts report the whole pause.
     pub(super) pause_ms: Option<u64>,
 }
 
@@ -102,17 +114,24 @@ pub(super) enum Progress {
 /// The report of a host. Only the administrators of servers can read it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Report {
+pub(crate) struct Report {
     pub(super) attempt: u64,
     pub(super) step: Step,
     pub(super) progress: Progress,
     pub(super) is_server: bool,
     /// The settings, services and checks of the host that stay behind.
-    pub(super) losses: Vec<String>,
+    #[serde(flatten)]
+    pub(super) losses: Losses,
     /// The accessor of the token with which its agent of Consul answers DNS queries.
     pub(super) dns_token: Option<String>,
     /// The Raft term that its server of Consul had when it was ended.
     pub(super) term: Option<u64>,
+    /// Its [`PROTOCOL_VERSION`].
+    pub(super) version: u32,
+    /// Whether `prepare` has to be repeated there.
+    pub(super) is_outdated: bool,
+    /// The longest time for which a client of this host was not served in the last attempt.
+    pub(super) pause_ms: Option<u64>,
 }
 
 pub(super) type Reports = BTreeMap<String, Report>;
@@ -148,18 +167,9 @@ pub(super) async fn prepared(konsul: &Client) -> anyhow::Result<Reports> {
     Ok(reports(konsul).await?.into_iter().filter(|(name, _)| joined.contains(name)).collect())
 }
 
-/// Limits a list to what a record can hold.
-pub(super) fn shortened(lines: impl IntoIterator<Item = String>) -> Vec<String> {
-    let mut lines = lines.into_iter().collect::<BTreeSet<_>>().into_iter();
-    let mut kept: Vec<String> =
-        lines.by_ref().take(LINES_MAX).map(|it| it.chars().take(LINE_CHARS_MAX).collect()).collect();
-    kept.extend((lines.len() > 0).then(|| format!("{} more; `konsulctl migrate plan` lists them", lines.len())));
-    kept
-}
-
 /// The state as it was read.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Record {
+pub(crate) struct Record {
     pub(super) state: State,
     /// 0: there is no state yet.
     pub(super) index: u64,
@@ -196,6 +206,27 @@ impl Record {
 }
 
 impl State {
+    /// Returns the step that applies to this host.
+    pub(super) fn step_of(&self, host: &str) -> Step {
+        if self.without.contains(host) { self.step.origin() } else { self.step }
+    }
+
+    pub(super) fn accepts(&self, kind: LossKind) -> bool {
+        self.accepts_losses || self.accepted_kinds.contains(&kind)
+    }
+
+    /// Returns the state that begins another attempt with this step.
+    pub(super) fn next_attempt(&self, step: Step, coordinator: &str) -> Self {
+        Self {
+            step,
+            attempt: self.attempt + 1,
+            coordinator: coordinator.to_owned(),
+            accessor: self.accessor.clone(),
+            has_one_server: self.has_one_server,
+            ..Self::default()
+        }
+    }
+
     /// Returns the secret of the management token, which only servers of Konsul can reveal. It is empty without access control.
     pub(super) async fn token(&self, konsul: &Client) -> anyhow::Result<HeaderValue> {
         let Some(accessor) = &self.accessor else { return Ok(HeaderValue::from_static("")) };

@@ -1,9 +1,12 @@
 //! `konsulctl migrate switch` and `back`: request an attempt, and show its progress. It continues if the command is interrupted.
 
 use super::{
-    attempt,
-    host::{Installation, Target},
-    record::{self, Progress, Record, State, Step},
+    consul::raft,
+    copy,
+    host::Installation,
+    loss::{LossKind, Losses},
+    record::{self, PROTOCOL_VERSION, Progress, Record, State, Step},
+    seam::Target,
     status::on_server,
 };
 use crate::{
@@ -27,9 +30,9 @@ struct Options {
     /// Go on without this client of Consul; may be repeated, or separated by commas
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     without: Vec<String>,
-    /// Go on although something stays behind, or differs between the two systems
-    #[arg(long)]
-    accept_losses: bool,
+    /// Go on despite losses of these kinds, separated by commas; without kinds, despite all, even unseen ones
+    #[arg(long, value_name = "KIND", value_delimiter = ',', num_args = 0..=1)]
+    accept_losses: Option<Vec<LossKind>>,
 }
 
 /// `konsulctl migrate switch`.
@@ -43,7 +46,7 @@ struct Options {
                   --without stay in the catalog, but their checks no longer run.\n\n\
                   Exit code 3 if Consul was not interrupted, 1 if it was started again, and 7 if Konsul serves the \
                   clients but a host has not finished.\n\n\
-                  Examples:\n  sudo konsulctl migrate switch\n  sudo konsulctl migrate switch --without web7 --accept-losses"
+                  Examples:\n  sudo konsulctl migrate switch\n  sudo konsulctl migrate switch --without web7 --accept-losses=datacenters"
 )]
 pub(crate) struct Switch {
     #[command(flatten)]
@@ -72,9 +75,10 @@ pub(crate) struct Back {
 }
 
 #[derive(Debug, Serialize)]
-struct Outcome<'o> {
+struct Outcome {
+    /// The longest time for which a host served no client.
     pause_ms: Option<u64>,
-    stays_behind: &'o [String],
+    stays_behind: Vec<String>,
     /// The hosts that have not finished.
     unfinished: Vec<String>,
 }
@@ -85,7 +89,7 @@ pub(super) async fn switch(args: &Switch, context: &Context) -> anyhow::Result<E
     if record.state.step == Step::Prepared {
         let consul = host.consul(Target::Owner, record.state.token(konsul).await?);
         wait_for_leader(&host, &consul).await?;
-        let servers = attempt::servers(&consul).await?;
+        let servers = raft::servers(&consul).await?;
         let names = servers.iter().map(|server| server.node.clone()).collect();
         check_hosts(&mirror::members(&consul).await?, &names, &args.options, konsul).await?;
         let leader = servers.iter().find(|server| server.leader).ok_or_else(|| unmet("Consul has no leader"))?;
@@ -107,7 +111,7 @@ pub(super) async fn back(args: &Back, context: &Context) -> anyhow::Result<Exit>
     if record.state.step == Step::Switched {
         check_return(&args.options, konsul).await?;
         if let Some(path) = args.token_file.as_ref().filter(|_| record.state.accessor.is_some()) {
-            attempt::offer_token(&bearer::in_file(path)?, &mut record.state, konsul).await?;
+            copy::offer_token(&bearer::in_file(path)?, &mut record.state, konsul).await?;
         }
         record.state.token(konsul).await?;
         request(&mut record, Step::StartingConsul, &host.name, &args.options, konsul).await?;
@@ -168,6 +172,12 @@ async fn check_hosts(
             return refuse(format!("there is no host {name}"));
         }
     }
+    let mut taking_part = prepared.iter().filter(|(name, _)| !options.without.contains(name));
+    if let Some((name, _)) = taking_part.find(|(_, report)| report.version < PROTOCOL_VERSION) {
+        return refuse(format!(
+            "{name} has an older Konsul; upgrade it, and run `sudo konsulctl migrate prepare` there"
+        ));
+    }
     let all = hosts | servers;
     let missing = all.iter().filter(|name| !prepared.contains_key(*name) && !options.without.contains(name));
     let missing: Vec<&str> = missing.map(String::as_str).collect();
@@ -189,14 +199,10 @@ async fn request(
     konsul: &Client,
 ) -> anyhow::Result<()> {
     record.state = State {
-        step,
-        attempt: record.state.attempt + 1,
-        coordinator: coordinator.to_owned(),
-        accessor: record.state.accessor.clone(),
-        has_one_server: record.state.has_one_server,
         without: options.without.iter().cloned().collect(),
-        accepts_losses: options.accept_losses,
-        ..State::default()
+        accepts_losses: options.accept_losses.as_ref().is_some_and(Vec::is_empty),
+        accepted_kinds: options.accept_losses.iter().flatten().copied().collect(),
+        ..record.state.next_attempt(step, coordinator)
     };
     if record.write(konsul).await? { Ok(()) } else { Err(unmet("another command has just begun an attempt")) }
 }
@@ -214,48 +220,51 @@ async fn watch(mut state: State, goal: Step, context: &Context) -> anyhow::Resul
             let name = json!(state.step);
             output.step(name.as_str().unwrap_or_default(), &json!({}), || state.step.in_words().to_owned())?;
         }
-        has_paused |= ![Step::Copying, Step::StartingConsul].contains(&state.step);
+        has_paused |= state.step.pauses_clients();
         let record = match Record::after(seen, PATIENCE, konsul).await {
             Ok(record) => record,
             Err(_restarting) => read(konsul).await?,
         };
         (state, seen) = (record.state, record.index);
     }
-    let losses = if was_over { &[] } else { state.losses.as_slice() };
+    let losses = if was_over { Losses::default() } else { state.losses.clone() };
     if !losses.is_empty() {
         let heading = if state.step == goal { "Stayed behind, or differs" } else { "Would stay behind, or differs" };
-        output
-            .step("losses", &json!({ "stays_behind": losses }), || format!("{heading}:\n  {}", losses.join("\n  ")))?;
+        output.step("losses", &json!({ "stays_behind": losses.lines(), "by_kind": losses.by_kind() }), || {
+            format!("{heading}:\n{losses}")
+        })?;
     }
     if state.step != goal {
         let why = state.failure.as_deref().unwrap_or("the attempt has failed");
         let exit = if has_paused { Exit::Failed } else { Exit::Precondition };
         return Err(Stopped::because(exit, format!("{why}\n{}, as before.", state.step.in_words())));
     }
-    let pause =
-        state.pause_ms.filter(|_| !was_over).map(|ms| format!("; writes paused for {:.1?}", Duration::from_millis(ms)));
-    output.step("decided", &json!({}), || format!("{}{}", goal.in_words(), pause.unwrap_or_default()))?;
-    let outcome =
-        Outcome { pause_ms: state.pause_ms, stays_behind: losses, unfinished: unfinished(&state, context).await };
+    output.step("decided", &json!({}), || goal.in_words().to_owned())?;
+    let outcome = Outcome { stays_behind: losses.lines(), ..wait_for_hosts(&state, context).await };
+    let pause = outcome.pause_ms.filter(|_| !was_over).map(Duration::from_millis);
+    let pause = pause.map(|pause| format!("; writes paused for up to {pause:.1?}")).unwrap_or_default();
     output.step("done", &outcome, || match outcome.unfinished.as_slice() {
-        [] => "all hosts have finished".to_owned(),
+        [] => format!("all hosts have finished{pause}"),
         names => format!("{} will finish when possible; see `sudo konsulctl migrate status`", names.join(", ")),
     })?;
     Ok(if outcome.unfinished.is_empty() { Exit::Done } else { Exit::Partial })
 }
 
-/// Waits for the hosts that took part. Returns those that have not finished in time.
-async fn unfinished(state: &State, context: &Context) -> Vec<String> {
+/// Waits for the hosts that took part. The outcome names those that have not finished in time.
+async fn wait_for_hosts(state: &State, context: &Context) -> Outcome {
     let _busy = context.output.busy("waiting until each host has taken over the ports".to_owned());
     let end = Instant::now() + PATIENCE;
-    let mut names = vec!["all hosts".to_owned()];
-    while !names.is_empty() && Instant::now() < end {
+    let mut outcome =
+        Outcome { pause_ms: state.pause_ms, stays_behind: Vec::new(), unfinished: vec!["all hosts".to_owned()] };
+    while !outcome.unfinished.is_empty() && Instant::now() < end {
         // Konsul may be restarting on this host.
         if let Ok(reports) = record::prepared(&context.client).await {
-            let open = reports.into_iter().filter(|(_, report)| *report.progress_in(state) != Progress::Done);
-            names = open.map(|(name, _)| name).filter(|name| !state.without.contains(name)).collect();
+            let reports = reports.into_iter().filter(|(name, _)| !state.without.contains(name));
+            let (done, open): (Vec<_>, Vec<_>) = reports.partition(|(_, it)| *it.progress_in(state) == Progress::Done);
+            outcome.pause_ms = done.iter().filter_map(|(_, report)| report.pause_ms).max().or(state.pause_ms);
+            outcome.unfinished = open.into_iter().map(|(name, _)| name).collect();
         }
         sleep(LOOK).await;
     }
-    names
+    outcome
 }

@@ -1,8 +1,10 @@
 //! `konsulctl migrate status`: shows how far each host is, and where the two systems differ.
 
 use super::{
-    host::{Installation, Target},
-    record::{self, Progress, Record, Report, State, Step},
+    host::Installation,
+    loss::Losses,
+    record::{self, PROTOCOL_VERSION, Progress, Record, Report, State, Step},
+    seam::Target,
 };
 use crate::{
     cmd::discovery::import::mirror,
@@ -11,15 +13,18 @@ use crate::{
     output,
 };
 use konsul_api::catalog::NodeOverview;
-use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
+use serde::{Serialize, Serializer};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 #[derive(Debug, Serialize)]
 struct Status {
     step: Step,
     /// The reason why the last attempt has failed.
     failure: Option<String>,
-    hosts: BTreeMap<String, String>,
+    hosts: BTreeMap<String, HostState>,
     /// Before the switch: what of the hosts would stay behind.
     stays_behind: Vec<String>,
     /// Before the switch: services and checks that clients would see differently.
@@ -50,11 +55,10 @@ pub(super) async fn run(context: &Context) -> anyhow::Result<Exit> {
         differences: Vec::new(),
         unknown: None,
     };
+    let mut losses = Losses::default();
     if step == Step::Prepared {
-        let of_host = |(name, report): (&String, &Report)| {
-            report.losses.iter().map(|it| format!("on {name}, {it}")).collect::<Vec<_>>()
-        };
-        status.stays_behind = reports.iter().flat_map(of_host).collect();
+        reports.iter().for_each(|(name, report)| losses.merge_host(name, &report.losses));
+        status.stays_behind = losses.lines();
         let compared = async {
             let consul = host.consul(Target::Owner, state.token(konsul).await?);
             let prepared: BTreeSet<String> = reports.keys().cloned().collect();
@@ -72,37 +76,82 @@ pub(super) async fn run(context: &Context) -> anyhow::Result<Exit> {
     }
     for name in names {
         let is_silent = nodes.iter().any(|node| node.name == name && node.silent);
-        status.hosts.insert(name.clone(), condition(reports.get(&name), is_silent, &state));
+        status.hosts.insert(name.clone(), HostState::of(reports.get(&name), is_silent, &state));
     }
-    context.output.result(&status, || in_words(&status))
+    context.output.result(&status, || in_words(&status, &losses))
 }
 
-fn condition(report: Option<&Report>, is_silent: bool, state: &State) -> String {
-    let words = match (report.map(|report| report.progress_in(state)), state.step) {
-        (None, _) => "not prepared",
-        (Some(_), _) if is_silent => "does not respond",
-        (Some(Progress::Failed(why)), _) => return format!("failed: {why}"),
-        (Some(Progress::Done), Step::Prepared) => "prepared",
-        (Some(Progress::Working), Step::Prepared) => "waits for Consul",
-        (Some(Progress::Done), Step::Switched) => "switched",
-        (Some(Progress::Working), Step::Switched) => "waits for its turn to restart Konsul",
-        (Some(Progress::Done), _) => "has taken this step",
-        (Some(Progress::Working), _) => "takes this step",
-    };
-    words.to_owned()
+#[derive(Debug, PartialEq, Eq)]
+enum HostState {
+    NotPrepared,
+    Silent,
+    Failed(String),
+    Outdated,
+    Prepared,
+    WaitingForConsul,
+    Switched,
+    WaitingForRestart,
+    StepDone,
+    StepRunning,
 }
 
-fn in_words(status: &Status) -> String {
-    let rows = status.hosts.iter().map(|(name, condition)| output::row(&[name, condition]));
+impl HostState {
+    fn of(report: Option<&Report>, is_silent: bool, state: &State) -> Self {
+        let Some(report) = report else { return Self::NotPrepared };
+        match (report.progress_in(state), state.step) {
+            _ if is_silent => Self::Silent,
+            (Progress::Failed(why), _) => Self::Failed(why.clone()),
+            (Progress::Done, Step::Prepared) if report.is_outdated || report.version < PROTOCOL_VERSION => {
+                Self::Outdated
+            }
+            (Progress::Done, Step::Prepared) => Self::Prepared,
+            (Progress::Working, Step::Prepared) => Self::WaitingForConsul,
+            (Progress::Done, Step::Switched) => Self::Switched,
+            (Progress::Working, Step::Switched) => Self::WaitingForRestart,
+            (Progress::Done, _) => Self::StepDone,
+            (Progress::Working, _) => Self::StepRunning,
+        }
+    }
+}
+
+/// These texts are also the values of `--json`.
+impl fmt::Display for HostState {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::NotPrepared => "not prepared",
+            Self::Silent => "does not respond",
+            Self::Failed(why) => return write!(formatter, "failed: {why}"),
+            Self::Outdated => "needs `migrate prepare` again",
+            Self::Prepared => "prepared",
+            Self::WaitingForConsul => "waits for Consul",
+            Self::Switched => "switched",
+            Self::WaitingForRestart => "waits for its turn to restart Konsul",
+            Self::StepDone => "has taken this step",
+            Self::StepRunning => "takes this step",
+        })
+    }
+}
+
+impl Serialize for HostState {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+fn in_words(status: &Status, losses: &Losses) -> String {
+    let rows = status.hosts.iter().map(|(name, state)| output::row(&[name, &state.to_string()]));
     let mut parts = vec![format!("Now: {}", status.step.in_words()), output::table(&["HOST", "STATE"], rows)];
     parts.extend(status.failure.iter().map(|why| format!("The last attempt has failed: {why}")));
-    for (heading, lines) in [("Stays behind", &status.stays_behind), ("Differs", &status.differences)] {
-        parts.extend((!lines.is_empty()).then(|| format!("{heading}:\n  {}", lines.join("\n  "))));
-    }
+    parts.extend((!losses.is_empty()).then(|| format!("Stays behind:\n{losses}")));
+    parts.extend((!status.differences.is_empty()).then(|| format!("Differs:\n  {}", status.differences.join("\n  "))));
     parts.extend(status.unknown.clone());
-    let is_ready = status.hosts.values().all(|condition| condition == "prepared") && status.differences.is_empty();
+    let is_ready = status.hosts.values().all(|state| *state == HostState::Prepared) && status.differences.is_empty();
     if is_ready && status.unknown.is_none() {
-        parts.push("Both systems have the same services and checks. Next: sudo konsulctl migrate switch".to_owned());
+        let next = if losses.is_empty() { "Next" } else { "If no client needs what stays behind" };
+        let option = if losses.is_empty() { String::new() } else { format!(" {}", losses.accepting_option()) };
+        parts.push(format!(
+            "Both systems have the same services and checks. {next}: sudo konsulctl migrate switch{option}"
+        ));
     }
     parts.join("\n\n")
 }

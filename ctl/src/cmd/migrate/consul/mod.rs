@@ -5,4 +5,5 @@ pub(super) mod definitions;
 pub(super) mod effects;
 pub(super) mod objects;
 pub(super) mod process;
+pub(super) mod raft;
 pub(super) mod settings;

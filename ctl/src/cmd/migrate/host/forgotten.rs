@@ -2,12 +2,11 @@
 
 use super::{
     installation::Installation,
-    ports::Target,
     registrations::{Registrations, has_own_tags, of_konsul},
 };
 use crate::{
     client::{ApiRequest, Client},
-    cmd::migrate::consul::definitions,
+    cmd::migrate::{consul::definitions, seam::Target},
     json::{elements, only},
     path::Path,
 };

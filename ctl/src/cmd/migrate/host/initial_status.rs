@@ -10,7 +10,10 @@ use super::{
 };
 use crate::{
     client::Client,
-    cmd::migrate::consul::{configuration, definitions},
+    cmd::migrate::{
+        consul::{configuration, definitions},
+        seam::UnitAction,
+    },
     json::{elements, text},
 };
 use anyhow::Context as _;
@@ -55,7 +58,7 @@ pub(super) async fn give_up_if_late(host: &Installation) -> anyhow::Result<()> {
     let written = path(host).and_then(|path| fs::metadata(path).ok()?.modified().ok());
     if written.is_some_and(|time| time.elapsed().ok().is_none_or(|age| age > START_TIMEOUT)) {
         remove(host)?;
-        host.start_consul().await?;
+        host.systemd(UnitAction::StartConsul).await?;
     }
     Ok(())
 }

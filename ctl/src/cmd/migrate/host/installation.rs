@@ -1,21 +1,25 @@
 //! What `prepare` has learned about Consul on this host. It is stored, because Consul does not run after the switch.
 
 use super::{
-    ports::{Port, Protocol, Target},
+    ports::{Port, Protocol},
     system,
 };
 use crate::{
     client::Client,
-    cmd::migrate::consul::{
-        configuration::{self, Document},
-        process,
+    cmd::migrate::{
+        consul::{
+            configuration::{self, Document},
+            process,
+        },
+        loss::Losses,
+        record::{PROTOCOL_VERSION, Report},
+        seam::Target,
     },
     exit::unmet,
-    json::text,
     server::{ADMIN_SOCKET, Server},
     tls::{self, Identity},
 };
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use hyper::header::HeaderValue;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -25,12 +29,8 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::time::{Instant, sleep};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The time for a server of Consul to apply its log.
-const APPLY: Duration = Duration::from_secs(15);
-const LOOK: Duration = Duration::from_millis(100);
 
 /// The service of Consul.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,49 +60,10 @@ pub(crate) struct Installation {
     /// The accessor of the token with which the agent answers DNS queries.
     pub(super) dns_token: Option<String>,
     /// The settings that stay behind.
-    pub(crate) losses: Vec<String>,
+    #[serde(flatten)]
+    pub(crate) losses: Losses,
     /// The checksum of the files that were derived from Consul's configuration.
     pub(super) checksum: String,
-}
-
-/// The state of a server of Consul.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Raft {
-    pub(crate) is_leader: bool,
-    pub(crate) term: u64,
-    pub(crate) last_index: u64,
-    pub(crate) applied_index: u64,
-    /// Whether all committed entries are applied.
-    is_settled: bool,
-}
-
-impl Raft {
-    pub(crate) async fn of(server: &Client) -> anyhow::Result<Self> {
-        let agent: Value = server.get("/v1/agent/self").await?;
-        let stats = &agent["Stats"]["raft"];
-        let number = |name| text(stats, name).parse::<u64>().with_context(|| format!("Consul does not report {name}"));
-        let applied_index = number("applied_index")?;
-        Ok(Self {
-            is_leader: stats["state"] == "Leader",
-            term: number("term")?,
-            last_index: number("last_log_index")?,
-            applied_index,
-            is_settled: number("commit_index")? == applied_index && number("fsm_pending")? == 0,
-        })
-    }
-
-    /// Waits until the server has applied all that it has committed.
-    pub(crate) async fn settled(server: &Client) -> anyhow::Result<Self> {
-        let end = Instant::now() + APPLY;
-        loop {
-            let raft = Self::of(server).await?;
-            if raft.is_settled {
-                return Ok(raft);
-            }
-            ensure!(Instant::now() < end, "Consul does not apply its log");
-            sleep(LOOK).await;
-        }
-    }
 }
 
 /// Returns a client for the admin socket of Konsul, which is the same before and after the switch.
@@ -154,6 +115,16 @@ impl Installation {
                 Err(unmet("this host is not prepared; run `sudo konsulctl migrate prepare` here first"))
             }
             Err(error) => Err(unmet(format!("read {}: {error}; use sudo", path.display()))),
+        }
+    }
+
+    /// Returns the part of this host's report that does not depend on the step.
+    pub(crate) fn report(&self) -> Report {
+        Report {
+            version: PROTOCOL_VERSION,
+            is_server: self.is_server,
+            dns_token: self.dns_token.clone(),
+            ..Report::default()
         }
     }
 

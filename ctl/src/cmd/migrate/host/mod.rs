@@ -1,11 +1,13 @@
 //! The part of the move that each host carries out for itself.
 
-mod follower;
 mod forgotten;
 mod initial_status;
 mod installation;
 mod konsul_toml;
+mod live;
+mod markers;
 mod ports;
+mod probe;
 mod registrations;
 mod relay;
 mod setup;
@@ -13,9 +15,9 @@ pub(super) mod surroundings;
 pub(super) mod system;
 mod units;
 
-pub(super) use follower::follow;
-pub(super) use installation::{Installation, Raft, konsul};
-pub(super) use ports::{PEER, Target};
+pub(super) use installation::{Installation, konsul};
+pub(super) use live::LiveHost;
+pub(super) use markers::blocked_by;
+pub(crate) use markers::is_konsul_aside;
+pub(super) use ports::PEER;
 pub(super) use setup::{CONFIG, Setup, find_api};
-pub(super) use units::blocked_by;
-pub(crate) use units::is_konsul_aside;

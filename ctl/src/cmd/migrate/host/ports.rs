@@ -1,6 +1,6 @@
 //! The addresses at which clients reach Consul, and the side ports on which either system runs while it does not have them.
 
-use crate::server::Server;
+use crate::{cmd::migrate::seam::Target, server::Server};
 use serde::{Deserialize, Serialize};
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -55,15 +55,6 @@ impl Protocol {
 pub(crate) struct Port {
     pub(super) protocol: Protocol,
     pub(super) address: SocketAddr,
-}
-
-/// The process that receives the requests for a port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Target {
-    KonsulAside,
-    ConsulAside,
-    /// The one that has the port itself.
-    Owner,
 }
 
 impl Port {

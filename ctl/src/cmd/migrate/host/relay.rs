@@ -3,7 +3,8 @@
 //! So the system that receives the requests can change at once, without a restart. The relay has a thread of its own, because DNS must
 //! not wait for a copy.
 
-use super::ports::{Port, Protocol, Target};
+use super::ports::{Port, Protocol};
+use crate::cmd::migrate::seam::Target;
 use anyhow::Context as _;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
 use std::{
@@ -40,7 +41,7 @@ struct Routes {
 }
 
 pub(super) struct Relay {
-    runtime: Handle,
+    pub(super) runtime: Handle,
     routes: watch::Sender<Routes>,
     streams: JoinSet<()>,
     datagrams: JoinSet<()>,
@@ -143,11 +144,12 @@ async fn route(port: Port, routes: &mut watch::Receiver<Routes>) -> io::Result<(
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "a connection outlasts its listener, and ends with its client")]
 async fn accept(listener: TcpListener, port: Port, routes: watch::Receiver<Routes>) {
     loop {
         match listener.accept().await {
             // A failure ends the connection, which its client notices.
-            Ok((client, _)) => drop(Handle::current().spawn(pass_stream(client, port, routes.clone()))),
+            Ok((client, _)) => drop(tokio::spawn(pass_stream(client, port, routes.clone()))),
             // For example, there are too many open files.
             Err(_) => sleep(RETRY).await,
         }
@@ -184,6 +186,7 @@ async fn connect(address: SocketAddr, source: Option<IpAddr>) -> io::Result<TcpS
     socket.connect(address).await
 }
 
+#[expect(clippy::disallowed_methods, reason = "a query outlasts its listener, and ends by its timeout")]
 async fn receive(socket: Arc<UdpSocket>, port: Port, routes: watch::Receiver<Routes>) {
     let slots = Arc::new(Semaphore::new(QUERIES_MAX));
     let mut buffer = vec![0; usize::from(u16::MAX)];
@@ -191,7 +194,7 @@ async fn receive(socket: Arc<UdpSocket>, port: Port, routes: watch::Receiver<Rou
         let Ok((length, client)) = socket.recv_from(&mut buffer).await else { continue };
         let (socket, query, mut routes) = (Arc::clone(&socket), buffer[..length].to_vec(), routes.clone());
         // After a failure, the resolver repeats its query.
-        drop(Handle::current().spawn(timeout(QUERY, async move {
+        drop(tokio::spawn(timeout(QUERY, async move {
             let _slot = slot;
             loop {
                 let (address, _) = route(port, &mut routes).await?;

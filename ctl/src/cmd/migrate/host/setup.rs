@@ -3,7 +3,7 @@
 use super::{
     installation::{Installation, Service, client, http_port},
     konsul_toml::{Config, DEFAULT_TOKEN, Facts, of_tls},
-    ports::{Port, Protocol, Target},
+    ports::{Port, Protocol},
     surroundings::{self, Variables},
     system::{self, Readers},
 };
@@ -18,6 +18,10 @@ use crate::{
             effects,
             process::{self, Process},
             settings,
+        },
+        migrate::{
+            loss::{LossKind, Losses},
+            seam::Target,
         },
         transfer::{Datacenters, Item},
     },
@@ -109,6 +113,7 @@ impl Setup {
         };
         let dns_token = of_dns.map(|token| json::text(&token, "AccessorID").to_owned());
         let SetupDraft { files, losses, .. } = draft;
+        let losses = Losses::of(LossKind::Settings, losses);
         let mut checksum = Checksum::default();
         files.iter().try_for_each(|file| checksum.write_all(&file.content))?;
         let checksum = checksum.into_hex();

@@ -59,6 +59,14 @@ fn sync(dir: &Path) -> anyhow::Result<()> {
     fs::File::open(dir).and_then(|dir| dir.sync_all()).with_context(|| format!("sync {}", dir.display()))
 }
 
+/// Writes the links that enable units to the disk.
+pub(super) fn sync_units() -> anyhow::Result<()> {
+    let units = Path::new("/etc/systemd/system");
+    let entries = fs::read_dir(units).with_context(|| format!("list {}", units.display()))?;
+    let mut dirs = entries.flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
+    dirs.try_for_each(|dir| sync(&dir)).and_then(|()| sync(units))
+}
+
 fn konsul_group() -> anyhow::Result<Group> {
     Group::from_name("konsul").ok().flatten().context("the group konsul does not exist; install the package")
 }

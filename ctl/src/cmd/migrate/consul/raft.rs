@@ -1,0 +1,66 @@
+//! Reads the Raft state of Consul's servers.
+
+use crate::{client::Client, json::text};
+use anyhow::{Context as _, ensure};
+use serde::Deserialize;
+use serde_json::Value;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The time for a server of Consul to apply its log.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A server of Consul.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct Server {
+    pub(crate) node: String,
+    pub(crate) leader: bool,
+    pub(crate) voter: bool,
+}
+
+pub(crate) async fn servers(consul: &Client) -> anyhow::Result<Vec<Server>> {
+    let mut configuration: Value = consul.get("/v1/operator/raft/configuration").await?;
+    Ok(serde_json::from_value(configuration["Servers"].take())?)
+}
+
+/// The state of a server of Consul.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Raft {
+    pub(crate) is_leader: bool,
+    pub(crate) term: u64,
+    pub(crate) last_index: u64,
+    pub(crate) applied_index: u64,
+    /// Whether all committed entries are applied.
+    pub(crate) is_settled: bool,
+}
+
+impl Raft {
+    pub(crate) async fn of(server: &Client) -> anyhow::Result<Self> {
+        let agent: Value = server.get("/v1/agent/self").await?;
+        let stats = &agent["Stats"]["raft"];
+        let number = |name| text(stats, name).parse::<u64>().with_context(|| format!("Consul does not report {name}"));
+        let applied_index = number("applied_index")?;
+        Ok(Self {
+            is_leader: stats["state"] == "Leader",
+            term: number("term")?,
+            last_index: number("last_log_index")?,
+            applied_index,
+            is_settled: number("commit_index")? == applied_index && number("fsm_pending")? == 0,
+        })
+    }
+
+    /// Waits until the server has applied all that it has committed.
+    pub(crate) async fn settled(read: impl AsyncFn() -> anyhow::Result<Self>) -> anyhow::Result<Self> {
+        let end = Instant::now() + APPLY_TIMEOUT;
+        loop {
+            let raft = read().await?;
+            if raft.is_settled {
+                return Ok(raft);
+            }
+            ensure!(Instant::now() < end, "Consul does not apply its log");
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! Losses: what stays behind in a move, or differs between the two systems. The operator accepts them by kind.
+
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+/// A record has a limited size, so its lists are cut.
+const LINES_MAX: usize = 200;
+const LINE_BYTES_MAX: usize = 400;
+/// The hosts that one line names.
+const HOSTS_MAX: usize = 5;
+
+/// One risk that the operator can accept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum LossKind {
+    /// The service mesh
+    Mesh,
+    /// Other datacenters
+    Datacenters,
+    /// Settings of an agent
+    Settings,
+    /// Keys that cannot be copied
+    Keys,
+    /// Sessions and their locks
+    Sessions,
+    /// Hosts, services, checks and prepared queries
+    Catalog,
+    /// Tokens, policies, roles and auth methods
+    Acl,
+    /// Losses that a host with another version of Konsul has found
+    #[serde(other)]
+    Other,
+}
+
+impl fmt::Display for LossKind {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.to_possible_value().ok_or(fmt::Error)?.get_name())
+    }
+}
+
+/// Descriptions of losses by kind, each with the hosts that have it. A loss of the cluster has no hosts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredLosses", into = "StoredLosses")]
+pub(crate) struct Losses(BTreeMap<LossKind, BTreeMap<String, BTreeSet<String>>>);
+
+/// Two lists of equal length, because 0.4.0 reads and writes only the first.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct StoredLosses {
+    losses: Vec<String>,
+    loss_kinds: Vec<LossKind>,
+}
+
+impl From<StoredLosses> for Losses {
+    fn from(stored: StoredLosses) -> Self {
+        stored.loss_kinds.into_iter().chain(std::iter::repeat(LossKind::Other)).zip(stored.losses).collect()
+    }
+}
+
+impl From<Losses> for StoredLosses {
+    fn from(all: Losses) -> Self {
+        let loss_kinds = all.0.iter().flat_map(|(kind, own)| own.keys().map(|_| *kind)).collect();
+        Self { losses: all.lines(), loss_kinds }
+    }
+}
+
+impl FromIterator<(LossKind, String)> for Losses {
+    fn from_iter<I: IntoIterator<Item = (LossKind, String)>>(items: I) -> Self {
+        let mut all = Self::default();
+        items.into_iter().for_each(|(kind, text)| all.add(kind, [text]));
+        all
+    }
+}
+
+impl Losses {
+    pub(crate) fn of(kind: LossKind, texts: impl IntoIterator<Item = String>) -> Self {
+        texts.into_iter().map(|text| (kind, text)).collect()
+    }
+
+    pub(crate) fn add(&mut self, kind: LossKind, texts: impl IntoIterator<Item = String>) {
+        for text in texts {
+            self.0.entry(kind).or_default().entry(text).or_default();
+        }
+    }
+
+    pub(crate) fn merge(&mut self, other: &Self) {
+        other.kinds().for_each(|kind| self.add(kind, other.lines_of(kind)));
+    }
+
+    /// Adds the losses of one host. Equal losses of several hosts share a line.
+    pub(crate) fn merge_host(&mut self, host: &str, own: &Self) {
+        for kind in own.kinds() {
+            for text in own.lines_of(kind) {
+                self.0.entry(kind).or_default().entry(text).or_default().insert(host.to_owned());
+            }
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn kinds(&self) -> impl Iterator<Item = LossKind> {
+        self.0.keys().copied()
+    }
+
+    pub(crate) fn lines(&self) -> Vec<String> {
+        self.kinds().flat_map(|kind| self.lines_of(kind)).collect()
+    }
+
+    fn lines_of(&self, kind: LossKind) -> Vec<String> {
+        let line = |(text, hosts): (&String, &BTreeSet<String>)| {
+            let names = hosts.iter().take(HOSTS_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
+            match hosts.len() {
+                0 => text.clone(),
+                1..=HOSTS_MAX => format!("on {names}, {text}"),
+                count => format!("on {names} and {} more, {text}", count - HOSTS_MAX),
+            }
+        };
+        self.0.get(&kind).into_iter().flatten().map(line).collect()
+    }
+
+    /// Returns the lines by kind, for `--json`.
+    pub(crate) fn by_kind(&self) -> BTreeMap<LossKind, Vec<String>> {
+        self.kinds().map(|kind| (kind, self.lines_of(kind))).collect()
+    }
+
+    /// Returns what a record can hold. Every kind remains, so that none is accepted unseen.
+    pub(crate) fn shortened(&self) -> Self {
+        let mut kept = Self::default();
+        for (kind, lines) in self.by_kind() {
+            let mut lines = lines.iter();
+            let cut =
+                |line: &String| line.char_indices().take_while(|it| it.0 < LINE_BYTES_MAX).map(|it| it.1).collect();
+            kept.add(kind, lines.by_ref().take(LINES_MAX / self.0.len()).map(cut));
+            kept.add(kind, (lines.len() > 0).then(|| format!("… and {} more", lines.len())));
+        }
+        kept
+    }
+
+    /// Returns the option that accepts these kinds, and no others.
+    pub(crate) fn accepting_option(&self) -> String {
+        format!("--accept-losses={}", self.kinds().map(|kind| kind.to_string()).collect::<Vec<_>>().join(","))
+    }
+}
+
+/// Writes an indented list, with a heading for each kind.
+impl fmt::Display for Losses {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let group = |kind| format!("  {kind}:\n    {}", self.lines_of(kind).join("\n    "));
+        formatter.write_str(&self.kinds().map(group).collect::<Vec<_>>().join("\n"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn equal_losses_of_hosts_share_a_line() {
+        let mut all = Losses::of(LossKind::Keys, ["key a".to_owned()]);
+        (1..=7).for_each(|n| all.merge_host(&format!("n{n}"), &Losses::of(LossKind::Mesh, ["connect".to_owned()])));
+        assert_eq!(all.to_string(), "  mesh:\n    on n1, n2, n3, n4, n5 and 2 more, connect\n  keys:\n    key a");
+        assert_eq!(all.accepting_option(), "--accept-losses=mesh,keys");
+    }
+
+    #[test]
+    fn many_losses_of_one_kind_hide_no_other_kind() {
+        let mut all = Losses::of(LossKind::Mesh, (0..1000).map(|n| format!("{n}{}", "ä".repeat(1000))));
+        all.add(LossKind::Acl, ["token".to_owned()]);
+        assert_eq!(all.shortened().lines()[100..], ["… and 900 more", "token"]);
+        assert!(json!(all.shortened()).to_string().len() < 64 << 10);
+    }
+
+    #[test]
+    fn losses_of_other_versions_are_read() {
+        let stored = json!({ "losses": ["a", "b", "c"], "loss_kinds": ["keys", "future"] });
+        let read: Losses = serde_json::from_value(stored).unwrap();
+        assert_eq!(json!(read), json!({ "losses": ["a", "b", "c"], "loss_kinds": ["keys", "other", "other"] }));
+    }
+}
