@@ -7,7 +7,7 @@ Each network namespace is a host. The clients append to files in the directory:
   written     each key whose write was acknowledged
   faults      "KIND: WHAT" for each broken promise
   pauses      "write|dns HOST SECONDS END" for each time that a client had to wait
-  progress    "NAME" for each round of the other clients
+  progress    "NAME" for each round of a client; "write HOST" and "dns HOST" for each success
 """
 import base64
 import ctypes
@@ -75,6 +75,8 @@ def repeat(host: int, pause_s: float, step: Callable[[], None], measured: str = 
                 if measured and (waited := time.monotonic() - last - pause_s) > 0.1:
                     note("pauses", f"{measured} {host} {waited:.2f} {time.time():.2f}")
                 last = time.monotonic()
+                if measured:
+                    note("progress", f"{measured} {host}")
             except Failed:
                 pass
             time.sleep(pause_s)

@@ -1,6 +1,7 @@
 #!/usr/bin/env bats
 # The move from a real Consul and back, on five hosts, while its clients run and are never reconfigured.
 # `scripts/test migrate` runs it. KEYS is the number of further keys [10000]. The tests print the pauses, but do not judge them.
+# With BRIEF=1, as in that step, they try one kill and one power cut, and do not wait for two minutes. The step `moves` runs everything.
 # The tests depend on each other and run in this order.
 
 load hosts
@@ -61,15 +62,18 @@ serves() {
   done
 }
 
-has_progressed() { (($(grep --count --line-regexp "$1" "$CLIENTS/progress") > $2)); }
+# clients_go_on NAME...: waits until each of these clients has succeeded again.
+clients_go_on() {
+  local name
+  : >"$CLIENTS/progress"
+  for name in "$@"; do wait_until "the client of $name goes on" 90 grep --line-regexp "$name" "$CLIENTS/progress"; done
+}
 
 # clients_are_whole [KINDS]: checks that no acknowledged write is missing, that the clients go on, and that they have seen no fault except
 # for these kinds. Forgets the faults.
 clients_are_whole() {
-  local written name
-  for name in lock/brief lock/lasting index; do
-    wait_until "the client of $name goes on" 90 has_progressed "$name" "$(grep --count --line-regexp "$name" "$CLIENTS/progress")"
-  done
+  local written
+  clients_go_on lock/brief lock/lasting index {dns,write}\ {1..5}
   written=$(<"$CLIENTS/written")
   manage GET 'kv/app/?keys' | jq --raw-output '.[]' >"$BATS_TEST_TMPDIR/keys"
   ! grep --invert-match --line-regexp --fixed-strings --file="$BATS_TEST_TMPDIR/keys" <<<"$written" || return 1
@@ -78,7 +82,9 @@ clients_are_whole() {
   [[ ! -s $CLIENTS/log ]]
 }
 
+# A client records a pause when it ends.
 print_pauses() {
+  clients_go_on {dns,write}\ {1..5}
   awk -v what="$1" '$3 > most[$1] { most[$1] = $3 } END { printf "# %s: writes paused for %.2f s, DNS for %.2f s\n", what, most["write"], most["dns"] }' \
     "$CLIENTS/pauses" >&3
 }
@@ -229,7 +235,7 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   clients_are_whole
 }
 
-@test "after the way back Consul has an hour's writes, and all services two minutes later" {
+@test "after the way back Consul has an hour's writes, and keeps all services" {
   kill "$(cat "$HOSTS_DIR/patroni.pid")"
   fill hour/ 36000
   manage DELETE 'kv/bulk/1?recurse'
@@ -284,7 +290,7 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   manage PUT "acl/destroy/$LEGACY"
   wait_until "Konsul deletes the token" 100 is_deleted
   # Consul's agents overwrite the catalog every minute, and its leader removes unknown members.
-  sleep $((end > SECONDS ? end - SECONDS : 0))
+  [[ -n ${BRIEF:-} ]] || sleep $((end > SECONDS ? end - SECONDS : 0))
   has_services web db worker cache ipp smtp
   manage DELETE 'kv/hour/?recurse'
   manage DELETE 'kv/bulk/?recurse'
@@ -333,7 +339,9 @@ is_over() { migration state '.step == "prepared" and .failure' "${1:-1}"; }
 AFTER_RESTART='fencing|index|quiet|session'
 
 @test "if the switch is killed at a step, Consul serves all hosts again" {
-  for step in ending_servers ending_clients ending_leader; do
+  steps=(ending_servers ending_clients ending_leader)
+  [[ -z ${BRIEF:-} ]] || steps=(ending_clients)
+  for step in "${steps[@]}"; do
     switch_until "$step"
     on 1 systemctl kill --signal=KILL switch.service
     signal KILL "$coordinator"
@@ -345,7 +353,9 @@ AFTER_RESTART='fencing|index|quiet|session'
 }
 
 @test "if a host loses power at a step, Consul serves the others again, and that host when it returns" {
-  for fault in "copying leader" "ending_servers follower" "ending_clients client" "ending_leader leader"; do
+  faults=("copying leader" "ending_servers follower" "ending_clients client" "ending_leader leader")
+  [[ -z ${BRIEF:-} ]] || faults=("ending_leader leader")
+  for fault in "${faults[@]}"; do
     switch_until "${fault% *}"
     case ${fault#* } in
       client) lost=4 ;;
