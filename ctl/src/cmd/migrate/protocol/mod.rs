@@ -4,6 +4,8 @@ mod attempts;
 mod coordinator;
 mod preparation;
 mod reconciler;
+#[cfg(test)]
+mod simulation;
 mod supervisor;
 mod units;
 
