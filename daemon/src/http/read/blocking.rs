@@ -78,13 +78,19 @@ struct Group {
     /// Only changed while the lock of `groups` is held.
     members: AtomicUsize,
     last_change: LastChange,
-    latest: Mutex<Option<Seen>>,
-    renewed: Notify,
+    latest: LatestResult,
     task: OnceLock<AbortHandle>,
     /// The last response was large, so the next one is not tried on the threads that serve requests.
     is_large: AtomicBool,
     /// The last large response. Locked while one is opened, so that each is opened only once.
     opened: tokio::sync::Mutex<Option<OpenedLast>>,
+}
+
+/// The newest result that a group knows.
+#[derive(Default)]
+struct LatestResult {
+    result: Mutex<Option<Seen>>,
+    renewed: Notify,
 }
 
 /// The result of a read, and the index of the state that was read.
@@ -153,11 +159,11 @@ impl Blocking {
         let mut newest = member.first(permit, seen).await?;
         let floor = newest.at;
         loop {
-            let renewed = member.group.renewed.notified();
+            let renewed = member.group.latest.renewed.notified();
             tokio::pin!(renewed);
             // Registered before the latest result is read, so that a later change is not missed.
             renewed.as_mut().enable();
-            if let Some(latest) = member.group.latest().filter(|latest| latest.at > newest.at) {
+            if let Some(latest) = member.group.latest.get().filter(|latest| latest.at > newest.at) {
                 newest = latest;
             }
             if newest.look.index.get() > seen {
@@ -168,7 +174,7 @@ impl Blocking {
                 () = &mut over => break,
                 () = self.stop.cancelled() => break,
             };
-            if member.group.latest().is_none_or(|latest| latest.at < floor) {
+            if member.group.latest.get().is_none_or(|latest| latest.at < floor) {
                 // The task of the group could not read the state. This client reads it itself, and gets the error.
                 newest = self.looker.look(&member.group, permit, seen, newest.at).await?;
             }
@@ -233,8 +239,7 @@ impl Blocking {
             question: question.clone(),
             members: AtomicUsize::new(1),
             last_change: watch.last_change(),
-            latest: Mutex::new(None),
-            renewed: Notify::new(),
+            latest: LatestResult::default(),
             task: OnceLock::new(),
             is_large: AtomicBool::new(false),
             opened: tokio::sync::Mutex::default(),
@@ -310,7 +315,7 @@ impl Group {
             watch.changed().await;
             let changed = self.last_change.at();
             // When a client loses rights, every group is woken. Most responses are unchanged then, and need not be encoded.
-            let before = self.latest().map_or(0, |latest| latest.look.index.get());
+            let before = self.latest.get().map_or(0, |latest| latest.look.index.get());
             // Each member has a permit, and the current state of this node is newer than all of them.
             let looked = match looker.consensus().permit(Consistency::Stale).await {
                 Ok(permit) => looker.look(&self, &permit, before, changed).await,
@@ -319,11 +324,7 @@ impl Group {
             // If the read fails, each member reads for itself and returns its own error.
             let mut looked = looked.ok();
             let large = looked.as_mut().and_then(|looked| looked.look.answer.take_if(|answer| answer.is_large()));
-            let is_unchanged = looked.as_ref().is_some_and(|looked| looked.look.index.get() == before);
-            *lock(&self.latest) = looked;
-            if !is_unchanged {
-                self.renewed.notify_waiters();
-            }
+            self.latest.replace(looked);
             if large.is_some() {
                 sleep(PICKED_UP_WITHIN).await;
                 drop(large);
@@ -338,24 +339,43 @@ impl Group {
     fn is_good(&self, read_at: Index, since: Index) -> bool {
         read_at >= since || self.last_change.at() <= read_at
     }
+}
 
-    /// Shares the result that nothing has changed, so that other clients need not read the state again. An encoded response is not shared:
-    /// most groups have one client, and would keep the response in memory for nothing.
+impl LatestResult {
+    fn get(&self) -> Option<Seen> {
+        lock(&self.result).clone()
+    }
+
+    /// Stores the result of the group's task; `None`: the read has failed.
+    fn replace(&self, looked: Option<Seen>) {
+        self.update(|latest| *latest = looked);
+    }
+
+    /// Shares a result that is not new to its client, so that other clients need not read the state again. An encoded response is not
+    /// shared: most groups have one client, and would keep the response in memory for nothing.
     fn offer(&self, looked: &Seen) {
         if looked.look.answer.is_some() {
             return;
         }
-        let mut latest = lock(&self.latest);
-        match latest.as_mut() {
+        self.update(|latest| match latest.as_mut() {
             Some(latest) if latest.at >= looked.at => {}
             // The same index means the same response, which may already be encoded here.
             Some(latest) if latest.look.index == looked.look.index => latest.at = looked.at,
             Some(_) | None => *latest = Some(looked.clone()),
-        }
+        });
     }
 
-    fn latest(&self) -> Option<Seen> {
-        lock(&self.latest).clone()
+    /// Wakes the clients unless the index stays the same. A client that joins may read a change before the task of the group does.
+    fn update(&self, change: impl FnOnce(&mut Option<Seen>)) {
+        let index = |result: &Option<Seen>| result.as_ref().map(|seen| seen.look.index);
+        let mut latest = lock(&self.result);
+        let before = index(&latest);
+        change(&mut latest);
+        let is_unchanged = before.is_some() && before == index(&latest);
+        drop(latest);
+        if !is_unchanged {
+            self.renewed.notify_waiters();
+        }
     }
 }
 
@@ -366,11 +386,11 @@ impl Member<'_> {
         let looker = &self.slot.0.looker;
         // The permit covers at least this index.
         let since = looker.consensus().watches().applied();
-        if let Some(latest) = self.group.latest().filter(|latest| self.group.is_good(latest.at, since)) {
+        if let Some(latest) = self.group.latest.get().filter(|latest| self.group.is_good(latest.at, since)) {
             return Ok(Seen { at: latest.at.max(since), ..latest });
         }
         let looked = looker.look(&self.group, permit, seen, since).await?;
-        self.group.offer(&looked);
+        self.group.latest.offer(&looked);
         Ok(looked)
     }
 }
@@ -416,6 +436,20 @@ pub(crate) fn with_jitter(wait: Duration) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures_util::FutureExt as _;
+
+    #[test]
+    fn a_change_wakes_the_group_although_a_joining_client_reads_it_first() {
+        let seen = |at, index| Seen { at: Index::new(at), look: ReadResult { index: Index::new(index), answer: None } };
+        let latest = LatestResult::default();
+        latest.offer(&seen(5, 5));
+        for (at, index, wakes) in [(6, 5, false), (7, 7, true)] {
+            let waiting = latest.renewed.notified();
+            latest.offer(&seen(at, index));
+            latest.replace(Some(seen(at, index)));
+            assert_eq!(waiting.now_or_never().is_some(), wakes);
+        }
+    }
 
     #[test]
     fn the_jitter_is_at_most_a_sixteenth() {
