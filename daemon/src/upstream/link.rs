@@ -27,15 +27,17 @@ pub const HEADER_LIST_BYTES_MAX: u32 = 128 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 /// The bytes that wait in the kernel to be sent. Streams take turns only in front of that buffer, which otherwise holds seconds of a slow link.
 const UNSENT_BYTES_MAX: u32 = 16 << 10;
-const LIMITS: Limits = Limits { blocking: 20_000, others: 4_096 };
+const LIMITS: Limits = Limits { blocking: 20_000, others: 4_096, queue_timeout: Duration::ZERO };
 /// A server before 0.5.0 accepts 2,048 connections of one host. The rest is for the requests of the host itself.
-const HTTP1_LIMITS: Limits = Limits { blocking: 1_856, others: 128 };
+const HTTP1_LIMITS: Limits = Limits { blocking: 1_856, others: 128, queue_timeout: Duration::from_secs(7) };
 
 /// The requests of clients that may wait for one server at the same time.
 #[derive(Clone, Copy)]
 struct Limits {
     blocking: usize,
     others: usize,
+    /// A further request waits this long for one of them to end.
+    queue_timeout: Duration,
 }
 
 /// Carries requests to one server. Its connections close when it is dropped and the last response is complete.
@@ -64,10 +66,14 @@ impl Link {
     }
 
     /// Counts a request of a client until the result is dropped.
-    pub(super) fn admit(&self, is_blocking: bool) -> Result<SemaphorePermit<'_>, UpstreamError> {
+    pub(super) async fn admit(&self, is_blocking: bool) -> Result<SemaphorePermit<'_>, UpstreamError> {
         let (free, max) =
             if is_blocking { (&self.blocking, self.limits.blocking) } else { (&self.others, self.limits.others) };
-        free.try_acquire().map_err(|_none_free| UpstreamError::Full { max })
+        let permit = match free.try_acquire() {
+            Ok(permit) => Some(permit),
+            Err(_none_free) => timeout(self.limits.queue_timeout, free.acquire()).await.ok().and_then(Result::ok),
+        };
+        permit.ok_or(UpstreamError::Full { max })
     }
 
     pub(super) async fn send(

@@ -381,6 +381,11 @@ impl Upstream {
         Upstream { is_watching: true, ..self.clone() }
     }
 
+    /// Returns whether the server in use is older than 0.5.0.
+    pub fn lacks_http2(&self) -> bool {
+        self.state().link.as_ref().is_some_and(|link| matches!(link.transport, Transport::Http1(_)))
+    }
+
     /// Returns a token that is cancelled when this host uses another server, so that blocking queries follow it.
     pub fn moved(&self) -> CancellationToken {
         self.state().moved.clone()
@@ -388,8 +393,8 @@ impl Upstream {
 
     /// Sends a request of a client. If no server has processed it, another server gets it. If its connection was lost, it is sent once more if
     /// that does no harm.
-    pub async fn send(&self, request: Request<Body>) -> Result<Response<Incoming>, UpstreamError> {
-        self.exchange(request, true).await
+    pub fn send(&self, request: Request<Body>) -> impl Future<Output = Result<Response<Incoming>, UpstreamError>> {
+        self.exchange(request, true)
     }
 
     async fn exchange(
@@ -400,7 +405,7 @@ impl Upstream {
         let mut again = repeatable(&request);
         for _ in 0..TRIES_MAX {
             let link = self.link().await?;
-            let _counted = is_limited.then(|| link.admit(self.is_watching)).transpose()?;
+            let _counted = if is_limited { Some(link.admit(self.is_watching).await?) } else { None };
             request = match link.send(request, self.is_watching).await {
                 Ok(response) => {
                     if is_last(&response) {

@@ -56,18 +56,22 @@ async fn a_connection_that_no_request_needs_is_closed() {
 }
 
 #[tokio::test]
-async fn a_blocking_query_beyond_the_limit_is_refused_and_other_requests_are_not() {
+async fn a_blocking_query_beyond_the_limit_waits_for_a_while_and_delays_no_other_request() {
     let upstream = upstream(&TaskTracker::new());
     let _server = exchange(&upstream).await;
     let idle = Http1Pool::new(upstream.dialer(SERVER), upstream.state().heartbeats.take().unwrap().requests);
     let link = Link::new(SERVER, Transport::Http1(idle));
-    let waiting: Vec<_> = std::iter::from_fn(|| link.admit(true).ok()).collect();
+    tokio::time::pause();
+    let mut waiting = Vec::new();
+    while let Ok(permit) = link.admit(true).await {
+        waiting.push(permit);
+    }
     assert_eq!(waiting.len(), 1_856);
-    assert_eq!(
-        link.admit(true).unwrap_err().to_string(),
-        "1856 requests of this host are already waiting for a server"
-    );
-    assert!(link.admit(false).is_ok());
+    let refusal = link.admit(true).await.unwrap_err().to_string();
+    assert_eq!(refusal, "1856 requests of this host are already waiting for a server");
+    assert!(link.admit(false).await.is_ok());
+    let (queued, ()) = tokio::join!(link.admit(true), sleep(Duration::from_secs(5)).map(|()| waiting.clear()));
+    assert!(queued.is_ok());
 }
 
 #[tokio::test]

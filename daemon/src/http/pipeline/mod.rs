@@ -404,24 +404,27 @@ async fn without_server(
     if route.acl == Acl::Administrator && !matches!(request.client, Client::Local(_)) {
         return Err(rights::only_for_administrators(&agent.host, "do this", ""));
     }
+    // All but `forward` are on the heap, so that a blocking query stays small.
     match route.handler {
         Handler::Process(answer) => answer(NodeState::Agent(agent), request),
         Handler::Agent(answer) => {
             read_parameters(route, request)?;
-            agent.admit(route, request).await?;
+            Box::pin(agent.admit(route, request)).await?;
             answer(agent.of_agent(), request, body).await
         }
-        Handler::Change => postpone::answer(agent, request, body).await,
+        Handler::Change => Box::pin(postpone::answer(agent, request, body)).await,
         // A server would leave the cluster itself.
         Handler::Member(_) if route.template() == LEAVE => {
-            agent.admit(route, request).await?;
-            agent.leave(request, body).await
+            Box::pin(agent.admit(route, request)).await?;
+            Box::pin(agent.leave(request, body)).await
         }
         Handler::Member(_) if issuer::receives_secret(route) && request.client.sends_clear_text() => {
             Ok(issuer::refuse_clear_text())
         }
         // These form or join a cluster.
-        Handler::Node { .. } if route.template() == JOIN => entry::join_from_agent(agent, route, request, body).await,
+        Handler::Node { .. } if route.template() == JOIN => {
+            Box::pin(entry::join_from_agent(agent, route, request, body)).await
+        }
         Handler::Node { .. } if route.method != RouteMethod::Get => Err(entry::uses_cluster()),
         Handler::Query(_) | Handler::Member(_) | Handler::Node { .. } => forward(agent, route, request, body).await,
     }

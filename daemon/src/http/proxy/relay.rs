@@ -92,6 +92,8 @@ impl Relay {
     ) -> Result<Response<Body>, NoResponse> {
         match self.next(read.request(), kept_as).await {
             None | Some(Err(NoResponse::Lost)) => self.current(&read, kept_as).await,
+            // An older server has a low limit. The queries beyond it poll.
+            Some(Err(NoResponse::Full(_))) if self.upstream.lacks_http2() => self.current(&read, kept_as).await,
             Some(answer) => answer,
         }
     }
@@ -102,8 +104,9 @@ impl Relay {
         read: &ForwardedRead,
         kept_as: Option<Digest>,
     ) -> Result<Response<Body>, NoResponse> {
+        let relay = if self.upstream.lacks_http2() { self.clone() } else { self.watching() };
         // On the heap, so that a query stays small while it waits.
-        Box::pin(self.watching().exchange(read.at_once().request(), ANSWER_BYTES_MAX, kept_as)).await
+        Box::pin(relay.exchange(read.at_once().request(), ANSWER_BYTES_MAX, kept_as)).await
     }
 
     fn watching(&self) -> Relay {
@@ -204,7 +207,7 @@ impl Relay {
         for _ in 1..SERVERS_MAX {
             let copy = copied(&request);
             let server = self.upstream.server();
-            let response = self.sent(request).await?;
+            let response = self.upstream.send(request).await?;
             match copy.filter(|_| response.headers().contains_key(name::UNPROCESSED)) {
                 Some(again) => request = again,
                 None => return Ok(response),
@@ -214,15 +217,17 @@ impl Relay {
                 self.upstream.pass_over(&server);
             }
         }
-        self.sent(request).await
+        Ok(self.upstream.send(request).await?)
     }
+}
 
-    async fn sent(&self, request: Request<upstream::Body>) -> Result<Response<Incoming>, NoResponse> {
-        self.upstream.send(request).await.map_err(|error| match error {
+impl From<UpstreamError> for NoResponse {
+    fn from(error: UpstreamError) -> NoResponse {
+        match error {
             UpstreamError::Full { max } => NoResponse::Full(max),
             UpstreamError::Lost => NoResponse::Lost,
             UpstreamError::NoServer { .. } => NoResponse::NoServer,
-        })
+        }
     }
 }
 

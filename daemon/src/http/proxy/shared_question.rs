@@ -64,7 +64,8 @@ impl<A: Clone + Send + Sync + 'static> SharedQuestions<A> {
         let group = Arc::new(Group::new(None));
         groups.insert(digest, Arc::clone(&group));
         let (first, answer) = oneshot::channel();
-        self.tasks.spawn(self.clone().run(Question { digest, first, group }, waiting, at_once));
+        // On the heap, because the task would hold the space of each twice.
+        self.tasks.spawn(self.clone().run(Question { digest, first, group }, Box::pin(waiting), Box::pin(at_once)));
         Place::First(answer)
     }
 
