@@ -311,13 +311,14 @@ keys! {
     HTTP_CONNECTIONS_PER_CLIENT_MAX: usize = live(key("http.connections_per_client_max", count(0, 1_000_000), "15_000",
         &["Most connections from one address (for IPv6, from one /64), including this host, and never more than three",
           "quarters of `connections_max`. 0 = no limit, for a proxy in front of all clients."])),
-    HTTP_ALLOWED_HOSTS: Vec<String> = live(key("http.allowed_hosts", Kind::DOMAINS, "[]",
+    HTTP_ALLOWED_HOSTS: Vec<String> = live(key("http.allowed_hosts", Kind::HOSTS, "[]",
         &["Other host names of this node for browsers and for proxies on this host, as [\"konsul.example.net\"]. \
            Addresses,",
           "localhost, names without a dot, `node.name`, `advertise` and the names in /etc/hosts are always allowed. \
            Other names",
           "are refused, because a web page could use them to read everything. Only web pages from allowed hosts may \
-           write."])),
+           write.",
+          "\"*\" accepts every name, as Consul does, but no writes from pages of other origins."])),
     HTTP_NON_LEADER_WRITES: NonLeaderWrites = choice("http.non_leader_writes", "\"forward\"",
         &["How followers handle a write: \"forward\" it to the leader, \"redirect\" the client with 307, or",
           "\"reject\" it with 409."]),

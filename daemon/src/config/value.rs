@@ -189,7 +189,8 @@ impl Kind {
         Kind::Texts(is_host_port, "a list of host:port, like [\"n1.example.net:8300\"]");
     pub(super) const URL: Kind = Kind::Text(is_url, "a URL without a path, like \"http://n1.example.net:8500\"");
     pub(super) const DOMAIN: Kind = Kind::Text(is_domain, "a DNS name, like \"example.net\"");
-    pub(super) const DOMAINS: Kind = Kind::Texts(is_domain, "a list of host names, like [\"konsul.example.net\"]");
+    pub(super) const HOSTS: Kind =
+        Kind::Texts(|name| name == "*" || is_domain(name), "a list of host names, like [\"konsul.example.net\"]");
     /// For names that other systems define.
     pub(super) const LABEL: Kind = Kind::Text(is_label, "a text of at most 256 printable characters");
 

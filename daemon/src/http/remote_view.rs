@@ -17,7 +17,7 @@ use crate::upstream;
 use bytes::Bytes;
 use hyper::header::HeaderValue;
 use hyper::{Method, Response, StatusCode};
-use konsul_api::acl::AgentRights;
+use konsul_api::acl::{Administration, AgentRights, ModeAnswer};
 use konsul_api::agent::{AgentMember, AgentSelf};
 use konsul_api::cluster::{ErrorAnswer, MembershipRequest};
 use konsul_api::headers::{MISSING, TOKEN};
@@ -34,6 +34,8 @@ use tokio::time::timeout;
 const RIGHTS_AGE_MAX: Duration = Duration::from_secs(30);
 /// A change that has to wait is judged within this time.
 const JUDGED_WITHIN: Duration = Duration::from_secs(1);
+/// A reload only applies files that an administrator has written, so it is open wherever the servers let every client administer.
+const RELOAD: &str = "/v1/agent/reload";
 
 impl AgentNode {
     /// Returns the parts for handlers of requests about this host.
@@ -50,11 +52,19 @@ impl AgentNode {
         let name = if resource == Resource::Agent { request.node_name } else { "" };
         if level == Level::Write && !matches!(request.client, Client::Local(_)) {
             if guard.is_open() {
+                if route.template() == RELOAD && self.administration(request).await? == Administration::Everyone {
+                    return Ok(());
+                }
                 return Err(only_for_administrators(&self.host, "do this", "; or switch access control on"));
             }
             return Ok(guard.insist(resource, name.as_bytes(), level)?);
         }
         Ok(guard.require(resource, name.as_bytes(), level)?)
+    }
+
+    async fn administration(&self, request: &ApiRequest<'_>) -> Result<Administration, ApiError> {
+        let response = self.ask(request, Method::GET, "/v1/acl/mode", Bytes::new()).await?;
+        Ok(parsed::<ModeAnswer>(&succeeded(response)?)?.administration)
     }
 
     /// Returns what the client may do. `age_max`: how old the answer of a server may be.

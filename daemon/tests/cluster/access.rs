@@ -88,6 +88,16 @@ fn lists_of_tokens_and_roles_apply_their_filters() {
 }
 
 #[test]
+fn clients_may_reload_an_agent_only_while_everyone_administers() {
+    let cluster = agents::agents(1, 1);
+    for (clients, status) in [("hosts", 403), ("everyone", 200)] {
+        konsulctl::done(&cluster.nodes[0], &format!("acl administration {clients}"));
+        assert_eq!(ask(&cluster.spare[0], "", "PUT /v1/agent/reload", "").status, status);
+        assert_eq!(ask(&cluster.spare[0], "", "PUT /v1/agent/leave", "").status, 403);
+    }
+}
+
+#[test]
 fn the_default_token_of_a_host_applies_only_to_its_own_clients_without_a_token() {
     let cluster = agents::agents(1, 1);
     let (server, agent) = (&cluster.nodes[0], &cluster.spare[0]);

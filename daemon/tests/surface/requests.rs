@@ -162,6 +162,16 @@ fn a_connection_stays_usable_after_a_refusal_unless_the_answer_announces_its_end
 }
 
 #[test]
+fn a_wildcard_allows_every_host_name_but_no_other_origin() {
+    let cluster = one("allowed_hosts = [\"*\"]\n");
+    for (origin, status) in [("proxy.example", 200), ("other.example", 403)] {
+        let headers = format!("Host: proxy.example\r\nOrigin: http://{origin}\r\nContent-Length: 0");
+        let mut stream = send(&cluster.nodes[0], &format!("PUT /v1/kv/a HTTP/1.1\r\n{headers}\r\n\r\n"));
+        assert_eq!(client::receive(&mut stream, false).unwrap().status, status);
+    }
+}
+
+#[test]
 fn web_pages_of_others_can_neither_write_nor_read() {
     let cluster = one("allowed_hosts = [\"konsul.example.net\"]\n");
     let node = &cluster.nodes[0];

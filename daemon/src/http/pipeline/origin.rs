@@ -65,7 +65,7 @@ fn is_known(node: &NodeState<'_>, name: &str) -> bool {
     let is_name = |other: &str| other.eq_ignore_ascii_case(name);
     let advertised = || node.host().config.advertise.parse::<Uri>().ok()?.host().map(is_name);
     cannot_be_rebound(name)
-        || node.host().limits.now().allowed_hosts.iter().any(|allowed| is_name(allowed))
+        || node.host().limits.now().allowed_hosts.iter().any(|allowed| allowed == "*" || is_name(allowed))
         || is_name(&node.host().node_name)
         || advertised() == Some(true)
         || is_of_issuer(node, name)
