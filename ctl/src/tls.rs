@@ -60,6 +60,23 @@ pub(crate) async fn connect(host: &str, stream: TcpStream) -> io::Result<TlsStre
     })
 }
 
+/// Returns whether the HTTPS server at this address of the host refuses a client without a certificate.
+pub(crate) async fn needs_certificate(address: std::net::SocketAddr) -> anyhow::Result<bool> {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    const RESPONSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
+    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(Unverified(provider())));
+    let connector = TlsConnector::from(Arc::new(builder.with_no_client_auth()));
+    let stream = TcpStream::connect(address).await?;
+    // With TLS 1.3, the refusal arrives after the handshake.
+    let response = async {
+        let mut stream = connector.connect(address.ip().into(), stream).await?;
+        stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
+        stream.read_u8().await
+    };
+    Ok(tokio::time::timeout(RESPONSE_TIMEOUT, response).await?.is_err())
+}
+
 /// Returns the configuration for servers that do not belong to the cluster, such as object stores. It trusts the authorities of this host,
 /// whatever the environment says about the cluster.
 pub(crate) fn of_other_servers() -> Result<Arc<ClientConfig>, String> {

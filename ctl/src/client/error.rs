@@ -51,7 +51,7 @@ pub(crate) enum ClientError {
     #[error("{} did not answer {call} within {after:?}{}", .call.server, outcome(.call))]
     Timeout { call: Call, after: Duration },
     /// The connection broke.
-    #[error("the connection to {} broke during {call}: {reason}{}{}", .call.server, outcome(.call), hint(.call))]
+    #[error("the connection to {} broke during {call}: {reason}{}{}", .call.server, outcome(.call), hint(.call, .reason))]
     Broken { call: Call, reason: String },
     /// The server refused the request, or failed.
     #[error("{} answered {status} to {call}{}", .call.server, detail(.text))]
@@ -133,8 +133,11 @@ fn remedy(attempts: &[(Server, String)]) -> String {
     attempts.iter().find_map(|(server, _)| server.hint()).unwrap_or_else(usual)
 }
 
-fn hint(call: &Call) -> String {
-    call.server.hint().map_or_else(String::new, |hint| format!("; {hint}"))
+fn hint(call: &Call, reason: &str) -> String {
+    // A port for TLS responds to plain HTTP with an alert.
+    let may_be_tls = matches!(call.server, Server::Tcp { tls: false, .. }) && reason.contains("invalid HTTP version");
+    let of_tls = || format!("if this port uses TLS, set KONSUL_HTTP_ADDR=https://{}", call.server.authority());
+    call.server.hint().or_else(|| may_be_tls.then(of_tls)).map_or_else(String::new, |hint| format!("; {hint}"))
 }
 
 fn refusal(is_refused: bool) -> &'static str {

@@ -21,8 +21,46 @@ pub(crate) enum LossKind {
     Mesh,
     /// Other datacenters
     Datacenters,
-    /// Settings of an agent
-    Settings,
+    /// Namespaces, partitions and network segments
+    Partitions,
+    /// Dashboards and alerts that use Consul's metrics
+    Telemetry,
+    /// The CA, versions or ciphers that clients of HTTPS see
+    Tls,
+    /// Renewals of a certificate that Konsul has to copy
+    Renewals,
+    /// Watches whose handlers no longer run
+    Watches,
+    /// Checks that run differently, or not at all
+    Checks,
+    /// Units of systemd that cannot run without Consul's
+    Units,
+    /// DNS for names outside of the domain
+    Recursors,
+    /// The TTL or the number of DNS records
+    DnsRecords,
+    /// Clients of a Unix socket
+    Sockets,
+    /// Additional headers of responses
+    Headers,
+    /// Requests that Consul blocks or limits, and Konsul accepts
+    Restrictions,
+    /// The tokens of an agent for DNS and for recovery
+    AgentTokens,
+    /// Reads of the catalog while there is no leader
+    StaleReads,
+    /// Changed files that take effect without a reload
+    AutoReload,
+    /// The automatic removal of failed hosts
+    FailedHosts,
+    /// Servers without a vote
+    Voters,
+    /// `consul exec`
+    Exec,
+    /// Another path or other files for the web page
+    Ui,
+    /// Settings that Konsul does not know
+    UnknownSettings,
     /// Keys that cannot be copied
     Keys,
     /// Sessions and their locks

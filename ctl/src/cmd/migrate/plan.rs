@@ -1,30 +1,45 @@
-//! `konsulctl migrate plan`: gives each object and each setting of Consul a verdict.
+//! `konsulctl migrate plan`: shows what `prepare` finds on this host, and what `switch` finds in Consul's cluster.
 
 use super::{
-    consul::{configuration, effects, objects, process},
-    host::{self, surroundings},
+    consul::{
+        configuration::{self, Document},
+        finding::{self, Finding, Verdict},
+        objects,
+        process::{self, Process},
+    },
+    host::{self, Setup, validation},
+    loss::LossKind,
 };
 use crate::{
-    client::ApiRequest,
-    cmd::transfer::{self, Datacenters, Forecast, Item, Verdict},
+    client::Client,
+    cmd::transfer,
     context::Context,
-    exit::Exit,
+    exit::{Exit, is_unmet},
     output::counted,
-    server::Server,
+    server::{self, Server},
 };
-use konsul_api::{number::to_u64, text::shown_name};
+use konsul_api::number::to_u64;
+use rustix::process::geteuid;
 use serde::Serialize;
-use std::path::PathBuf;
+use std::{
+    net::{Ipv4Addr, SocketAddr},
+    path::PathBuf,
+    sync::Arc,
+};
+
+/// The subject of findings about the part that needs the running agent.
+const HOST: &str = "the unit, ports and certificates of Consul";
 
 /// `konsulctl migrate plan`.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Reads the objects of Consul's cluster, and the command line and configuration files of the Consul \
                   agent on this host. Each object and each setting comes along, is not needed, or stays behind. The \
-                  plan also names what works differently in Konsul. The \
+                  plan also names what works differently in Konsul. With sudo on a host of Consul, it is a dry run of \
+                  `prepare`; otherwise it says what it could not examine. The \
                   command changes nothing, prints no secrets, and needs no running Konsul. Run it on each host whose \
                   configuration differs.\n\n\
-                  Exit code 7 if something stays behind, and 3 if the token may not read everything.\n\n\
+                  Exit code 7 if something stays behind or stops the move, and 3 if the token may not read everything.\n\n\
                   Examples:\n  sudo konsulctl migrate plan --token-file consul.token\n  \
                   konsulctl migrate plan http://consul.example:8500 --config ./consul.d --json"
 )]
@@ -40,76 +55,174 @@ pub(crate) struct Plan {
     config: Vec<PathBuf>,
 }
 
-/// The objects and settings, by their verdicts.
+/// The findings by their verdicts, for `--json`.
 #[derive(Debug, Default, Serialize)]
-struct Verdicts {
-    comes_along: Vec<Line>,
-    not_needed: Vec<Line>,
-    /// Behaviour that changes with every move.
-    differs: Vec<Line>,
-    stays_behind: Vec<Line>,
+struct Verdicts<'f> {
+    comes_along: Vec<Line<'f>>,
+    not_needed: Vec<Line<'f>>,
+    differs: Vec<Line<'f>>,
+    until_finish: Vec<Line<'f>>,
+    not_examined: Vec<Line<'f>>,
+    /// Also has what cannot be read or stops the move, because scripts take an empty list for success.
+    stays_behind: Vec<Line<'f>>,
+    stops: Vec<Line<'f>>,
 }
 
-#[derive(Debug, Serialize)]
-struct Line {
-    what: String,
-    /// How it comes along, or why it does not.
-    detail: String,
+#[derive(Debug, Clone, Copy, Serialize)]
+struct Line<'f> {
+    what: &'f str,
+    detail: &'f str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kind: Option<LossKind>,
 }
 
 pub(super) async fn run(args: &Plan, context: &Context) -> anyhow::Result<Exit> {
     let documents = if args.config.is_empty() { configuration::of_agents()? } else { configuration::at(&args.config)? };
-    let agents = if args.config.is_empty() { process::agents()? } else { Vec::new() };
-    let local = || agents.first().filter(|_| agents.len() == 1).and_then(|agent| host::find_api(agent, &documents));
-    let usual = || Server::Tcp { host: "127.0.0.1".to_owned(), port: 8500, tls: false };
-    let from = args.from.clone().or_else(local).unwrap_or_else(usual);
-    let source = transfer::source(&from, args.token_file.as_deref(), context)?;
-    let mut items = Box::pin(objects::forecast(&source, &from)).await?;
-    items.extend(effects::forecast(&documents, &Datacenters::read(&source).await?));
-    for agent in &agents {
-        let unknown = |error| vec![Item::stays_behind("the unit of Consul", format!("it is unknown: {error:#}"))];
-        items.extend(surroundings::forecast(agent, &documents).await.unwrap_or_else(unknown));
+    let agents = process::agents()?;
+    let (from, source) = source(args, &agents, &documents, context)?;
+    // First, so that a URL is verified: a setup accepts every certificate unless TLS is already in use.
+    let mut findings = Box::pin(objects::forecast(&source, &from)).await?;
+    match setup(args, &agents).await {
+        Ok(setup) => findings.extend(setup.findings),
+        Err(obstacle) => findings.extend(validation::of_files(&documents).await?.into_iter().chain([obstacle])),
     }
-    let has_access_control = source.send(&ApiRequest::get("/v1/acl/token/self")).await?.status != 401;
-    let differs = effects::differences(has_access_control).into_iter();
-    let differs = differs.map(|it| Line { what: it.what.to_owned(), detail: it.effect.to_owned() }).collect();
-    let verdicts = Verdicts { differs, ..Verdicts::of(items) };
-    context.output.result(&verdicts, || verdicts.in_words())?;
+    let findings = objects::settled(findings);
+    let verdicts = Verdicts::of(&findings);
+    context.output.result(&verdicts, || in_words(&findings))?;
     Ok(if verdicts.stays_behind.is_empty() { Exit::Done } else { Exit::Partial })
 }
 
-impl Verdicts {
-    fn of(items: Vec<Forecast>) -> Self {
-        let mut verdicts = Self::default();
-        for Item { what, verdict } in items {
-            match verdict {
-                Verdict::ComesAlong(detail) => verdicts.comes_along.push(Line { what, detail }),
-                Verdict::NotNeeded(detail) => verdicts.not_needed.push(Line { what, detail }),
-                Verdict::StaysBehind(detail) => verdicts.stays_behind.push(Line { what, detail }),
+/// Returns the address of Consul, and a client for it. Any user can open a free port, so an address that the caller has not named is guarded.
+fn source(
+    args: &Plan,
+    agents: &[Process],
+    documents: &[Document],
+    context: &Context,
+) -> anyhow::Result<(Server, Client)> {
+    let client = |server| transfer::source(server, args.token_file.as_deref(), context);
+    if let Some(named) = &args.from {
+        return Ok((named.clone(), client(named)?));
+    }
+    let agent = agents.first().filter(|_| agents.len() == 1 && args.config.is_empty());
+    let found = agent.and_then(|agent| host::find_api(agent, documents));
+    let agent = agent.filter(|_| found.is_some()).cloned();
+    let usual = SocketAddr::from((Ipv4Addr::LOCALHOST, server::PORT));
+    let (server, address) =
+        found.unwrap_or_else(|| (Server::Tcp { host: usual.ip().to_string(), port: usual.port(), tls: false }, usual));
+    // Root and the caller can read the token anyway. They may publish the port of a container, or run a tunnel.
+    let owners = agents.iter().flat_map(Process::owner).map(|(user, _)| user);
+    let trusted: Vec<u32> = owners.chain([0, geteuid().as_raw()]).collect();
+    let guarded = client(&server)?.guarded(Arc::new(move || check_port(address, agent.as_ref(), &trusted)));
+    Ok((server, guarded))
+}
+
+/// Fails unless the port belongs to one of these users, and to the agent if its sockets are visible.
+fn check_port(address: SocketAddr, agent: Option<&Process>, users: &[u32]) -> Result<(), String> {
+    let is_trusted = process::users_at(address).iter().all(|user| users.contains(user));
+    if is_trusted && agent.is_none_or(|agent| agent.listens(address)) {
+        return Ok(());
+    }
+    Err("this port does not belong to Consul; name the URL of Consul".to_owned())
+}
+
+/// Derives the setup as `prepare` does, or returns the reason why only Consul's files can be judged.
+async fn setup(args: &Plan, agents: &[Process]) -> Result<Setup, Finding> {
+    let why = if !args.config.is_empty() || agents.is_empty() {
+        "run the command on the host of the agent, without --config"
+    } else if !geteuid().is_root() {
+        "use sudo"
+    } else if agents.iter().all(|agent| agent.unit().is_none()) {
+        "it is no service of systemd, which `prepare` needs; from-consul.md describes the move without systemd"
+    } else {
+        return Box::pin(Setup::examine()).await.map_err(|error| {
+            // The settings for TLS to a named URL may not suit the local agent.
+            let verdict = if is_unmet(&error) || args.from.is_none() { Verdict::Stops } else { Verdict::NotExamined };
+            verdict.on("this host", format!("{error:#}"))
+        });
+    };
+    Err(Verdict::NotExamined.on(HOST, why))
+}
+
+impl<'f> Verdicts<'f> {
+    fn of(findings: &'f [Finding]) -> Self {
+        let mut all = Self::default();
+        for finding in findings {
+            let line = Line { what: &finding.what, detail: &finding.detail, kind: finding.loss() };
+            match finding.verdict {
+                Verdict::ComesAlong => all.comes_along.push(line),
+                Verdict::NotNeeded | Verdict::Serves(_) => all.not_needed.push(line),
+                Verdict::Differs => all.differs.push(line),
+                Verdict::UntilFinish => all.until_finish.push(line),
+                Verdict::NotExamined => all.not_examined.push(line),
+                Verdict::StaysBehind(_) | Verdict::Unreadable => all.stays_behind.push(line),
+                Verdict::Stops => {
+                    all.stays_behind.push(line);
+                    all.stops.push(line);
+                }
             }
         }
-        verdicts
+        all
+    }
+}
+
+/// Lists the worst last, where it remains on the screen.
+fn in_words(findings: &[Finding]) -> String {
+    let lines = |verdict| {
+        let own = findings.iter().filter(|it| it.verdict == verdict);
+        own.map(|it| format!("  {}", it.line())).collect::<Vec<_>>().join("\n")
+    };
+    let losses = finding::losses(findings);
+    let groups = [
+        ("Comes along", lines(Verdict::ComesAlong)),
+        ("Not needed", lines(Verdict::NotNeeded)),
+        ("Works differently", lines(Verdict::Differs)),
+        ("Needs Consul's files until `migrate finish` takes it over", lines(Verdict::UntilFinish)),
+        ("Not examined", lines(Verdict::NotExamined)),
+        ("Cannot be read", lines(Verdict::Unreadable)),
+        ("Stays behind", losses.to_string()),
+        ("Stops the move", lines(Verdict::Stops)),
+    ];
+    let has = |verdict| findings.iter().any(|it| it.verdict == verdict);
+    let summary = if has(Verdict::Stops) {
+        "`migrate prepare` would refuse this host.".to_owned()
+    } else if has(Verdict::Unreadable) {
+        "The plan is incomplete without these settings.".to_owned()
+    } else if losses.is_empty() {
+        let scope = if has(Verdict::NotExamined) { " of what was examined" } else { "" };
+        format!("Nothing stays behind{scope}. Check whether a client depends on what works differently.")
+    } else {
+        let count = counted(to_u64(losses.lines().len()), "item");
+        format!("The move would leave {count} behind. `migrate switch` then needs {}.", losses.accepting_option())
+    };
+    let groups = groups.iter().filter(|(_, lines)| !lines.is_empty());
+    groups.map(|(heading, lines)| format!("{heading}:\n{lines}\n\n")).chain([summary]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_of_another_user_or_process_is_refused() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let user = geteuid().as_raw();
+        let [own, ended] = ["/proc/self", "/proc/0"].map(|dir| Process { dir: dir.into(), arguments: Vec::new() });
+        assert_eq!(check_port(address, Some(&own), &[user]), Ok(()));
+        check_port(address, Some(&ended), &[user]).unwrap_err();
+        check_port(address, None, &[user + 1]).unwrap_err();
     }
 
-    /// Lists what stays behind last, where it remains on the screen.
-    fn in_words(&self) -> String {
-        let groups = [
-            ("Comes along", &self.comes_along),
-            ("Not needed", &self.not_needed),
-            ("Works differently", &self.differs),
-            ("Stays behind", &self.stays_behind),
-        ];
-        let mut text = String::new();
-        for (heading, lines) in groups.into_iter().filter(|(_, lines)| !lines.is_empty()) {
-            text.push_str(&format!("{heading}:\n"));
-            for Line { what, detail } in lines {
-                text.push_str(&format!("  {}: {detail}\n", shown_name(what.as_bytes())));
-            }
-            text.push('\n');
-        }
-        match self.stays_behind.len() {
-            0 => text + "Nothing stays behind. Check whether a client depends on what works differently.",
-            count => format!("{text}The move would leave {} behind.", counted(to_u64(count), "item")),
-        }
+    #[test]
+    fn the_settings_of_a_feature_stay_behind_only_if_the_cluster_uses_it() {
+        let findings = objects::settled(vec![
+            Verdict::Serves(LossKind::Mesh).on("connect", "a"),
+            Verdict::Serves(LossKind::Datacenters).on("retry_join_wan", "b"),
+            Verdict::StaysBehind(LossKind::Datacenters).on("dc2", "c"),
+        ]);
+        let expected = "Not needed:\n  connect: a, and this cluster has none\n\n\
+                        Stays behind:\n  datacenters:\n    dc2: c\n    retry_join_wan: b\n\n\
+                        The move would leave 2 items behind. `migrate switch` then needs --accept-losses=datacenters.";
+        assert_eq!(in_words(&findings), expected);
     }
 }

@@ -14,9 +14,23 @@ use serde_json::Value;
 
 const HOW: &str = "unchanged";
 
-/// Returns a verdict on each host, service, check and prepared query.
+/// Names the proxies and gateways, and the services that use the service mesh without a proxy.
+pub(crate) async fn mesh_services(source: &Client) -> anyhow::Result<Vec<Forecast>> {
+    let mut items = Vec::new();
+    for host in Inventory::read(source).await?.hosts {
+        for service in host.services.iter().filter(|it| plan::is_of_mesh(it) || it["Connect"]["Native"] == true) {
+            items
+                .push(Item::stays_behind(format!("service {} on {}", text(service, "ID"), host.name()), plan::OF_MESH));
+        }
+    }
+    Ok(items)
+}
+
+/// Returns a verdict on each host, service, check and prepared query of this datacenter, except for the proxies of the service mesh.
 pub(crate) async fn forecast(source: &Client) -> anyhow::Result<Vec<Forecast>> {
-    let inventory = Inventory::read(source).await?;
+    let mut inventory = Inventory::read(source).await?;
+    inventory.datacenters.others.clear();
+    inventory.hosts.iter_mut().for_each(|host| host.retain(|service| !plan::is_of_mesh(service)));
     let datacenter = inventory.datacenters.own.clone();
     let mut items = vec![
         Item::comes_along(format!("the name of the datacenter {datacenter}"), "as http.datacenter"),

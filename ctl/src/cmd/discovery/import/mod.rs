@@ -10,7 +10,7 @@ mod inventory;
 pub(crate) mod mirror;
 mod plan;
 
-pub(crate) use forecast::forecast;
+pub(crate) use forecast::{forecast, mesh_services};
 
 use crate::{
     client::{ApiRequest, Client, ClientError},

@@ -28,6 +28,8 @@ const FLAGS: [(&str, &str); 13] = [
     ("serf-wan-bind", "serf_wan"),
     ("syslog", "enable_syslog"),
 ];
+/// The names of a setting for HTTPS in the versions of Consul, the one that takes precedence first.
+const TLS_PREFIXES: [&str; 3] = ["tls.https.", "tls.defaults.", ""];
 const COMMAND_LINE: &str = "the command line";
 /// The file that the move adds to Consul's configuration for one start. Its name sorts last, so that its definitions apply.
 const START_FILE: &str = "~konsul-migrate.json";
@@ -78,6 +80,15 @@ pub(crate) fn text<'d>(documents: &'d [Document], name: &str) -> Option<(&'d str
     texts.next_back().filter(|(text, _)| !["", "null"].contains(text))
 }
 
+pub(crate) fn is_on(documents: &[Document], name: &str) -> bool {
+    text(documents, name).is_some_and(|(value, _)| value == "true")
+}
+
+/// Returns a setting for HTTPS, with its origin.
+pub(crate) fn of_tls<'d>(documents: &'d [Document], name: &str) -> Option<(&'d str, &'d str)> {
+    TLS_PREFIXES.iter().find_map(|prefix| text(documents, &format!("{prefix}{name}")))
+}
+
 fn below<'m>(members: &'m Members, name: &str) -> Vec<&'m Value> {
     let mut found = Vec::new();
     for (member, value) in members {
@@ -104,17 +115,18 @@ fn flags(arguments: &[String]) -> Vec<(&str, &str)> {
     flags
 }
 
-/// Reads the configuration of an agent with these arguments, this root directory and this working directory. The flags come last.
+/// Reads the configuration of an agent with these arguments, this root directory and this working directory. The flags override the files.
 pub(crate) fn of_agent(arguments: &[String], root: &Path, cwd: &Path) -> Vec<Document> {
     let flags = flags(arguments);
     let reads_all = flags.iter().any(|(flag, _)| *flag == "config-format");
+    let resolved = |path: &Path| path.strip_prefix("/").map_or_else(|_| cwd.join(path), |rest| root.join(rest));
     let mut documents = Vec::new();
     let mut settings = Vec::new();
     for (flag, value) in flags {
         match flag {
             "config-format" => {}
             "config-dir" | "config-file" => {
-                let path = value.strip_prefix('/').map_or_else(|| cwd.join(value), |rest| root.join(rest));
+                let path = resolved(Path::new(value));
                 documents.extend(read(&path, Path::new(value), reads_all));
             }
             "hcl" => documents.push(Document { origin: COMMAND_LINE.to_owned(), settings: hcl::parse(value) }),
@@ -122,7 +134,21 @@ pub(crate) fn of_agent(arguments: &[String], root: &Path, cwd: &Path) -> Vec<Doc
         }
     }
     documents.push(Document { origin: COMMAND_LINE.to_owned(), settings: Ok(settings) });
+    let data_dir = text(&documents, "data_dir").filter(|_| is_on(&documents, "acl.enable_token_persistence"));
+    if let Some(path) = data_dir.map(|(dir, _)| Path::new(dir).join("acl-tokens.json")) {
+        documents.extend(stored_tokens(&resolved(&path), &path));
+    }
     documents
+}
+
+/// Reads the tokens that were set through the API, as settings. They override those of the files.
+fn stored_tokens(path: &Path, shown: &Path) -> Option<Document> {
+    let Document { origin, settings } = path.exists().then(|| read(path, shown, false).pop())??;
+    let as_settings = |tokens: Members| {
+        let set = tokens.into_iter().filter(|(_, secret)| !secret.is(""));
+        set.map(|(name, secret)| (format!("acl.tokens.{name}"), secret)).collect()
+    };
+    Some(Document { origin, settings: settings.map(as_settings) })
 }
 
 /// Returns the path of a file that an agent with these arguments would read as JSON, after those of its directories.
@@ -166,8 +192,25 @@ fn read(path: &Path, shown: &Path, reads_all: bool) -> Vec<Document> {
 }
 
 #[cfg(test)]
+pub(crate) fn parsed(files: &[&str]) -> Vec<Document> {
+    files.iter().map(|text| Document { origin: "a".to_owned(), settings: hcl::parse(text) }).collect()
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn stored_tokens_override_those_of_the_files() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("acl-tokens.json"), r#"{"dns": "api", "default": ""}"#).unwrap();
+        for (persists, expected) in [(true, ["api", "file"]), (false, ["file", "file"])] {
+            let tokens = r#"tokens { dns = "file" default = "file" }"#;
+            let acl = format!("-hcl=acl {{ enable_token_persistence = {persists} {tokens} }}");
+            let documents = of_agent(&["-data-dir=/".to_owned(), acl], dir.path(), dir.path());
+            assert_eq!(["acl.tokens.dns", "acl.tokens.default"].map(|it| text(&documents, it).unwrap().0), expected);
+        }
+    }
 
     #[test]
     fn flags_are_read_in_each_spelling_and_named_as_in_files() {

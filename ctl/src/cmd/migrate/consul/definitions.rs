@@ -1,8 +1,14 @@
 //! Gives the services, checks and watches in Consul's configuration a verdict, and converts those that come along.
 
-use super::configuration::{Document, text, values};
+use super::{
+    configuration::{Document, text, values},
+    finding::{
+        Finding,
+        Verdict::{ComesAlong, NotNeeded, StaysBehind},
+    },
+};
 use crate::{
-    cmd::transfer::{Forecast, Item},
+    cmd::migrate::loss::LossKind,
     duration,
     hcl::{Members, Value, member, scalar},
 };
@@ -20,7 +26,7 @@ const COPY: &str = "as a definition in /etc/konsul/services.d";
 const CURL: &str = "/usr/bin/curl";
 
 fn name(members: &Members) -> &str {
-    scalar(members, "id").or_else(|| scalar(members, "name")).unwrap_or("without a name")
+    scalar(members, "id").filter(|id| !id.is_empty()).or_else(|| scalar(members, "name")).unwrap_or("without a name")
 }
 
 fn is_one_of(names: &str, member: &str) -> bool {
@@ -40,12 +46,33 @@ fn is_of_mesh(service: &Members) -> bool {
     !matches!(scalar(service, "kind"), None | Some("" | "typical"))
 }
 
+fn is_of_servers(service: &Members) -> bool {
+    name(service).eq_ignore_ascii_case("consul")
+}
+
 fn is_in_container(check: &Members) -> bool {
     check.iter().any(|(member, value)| is_one_of("dockercontainerid", member) && !is_empty(value))
 }
 
 fn blocks<'d>(documents: &'d [Document], names: [&str; 2]) -> Vec<&'d Members> {
     names.into_iter().flat_map(|name| values(documents, name)).flat_map(|(value, _)| value.objects()).collect()
+}
+
+/// Omits the definitions that a later one with the same id replaces.
+fn in_force<'d>(documents: &'d [Document], names: [&str; 2]) -> Vec<&'d Members> {
+    let mut kept: Vec<&Members> = Vec::new();
+    for block in documents.chunks(1).flat_map(|document| blocks(document, names)) {
+        kept.retain(|earlier| name(earlier) != name(block));
+        kept.push(block);
+    }
+    kept
+}
+
+pub(super) fn has_scripts(documents: &[Document]) -> bool {
+    let members = blocks(documents, ["services", "service"]).into_iter().flatten();
+    let of_services = members.filter(|(name, _)| is_one_of("check checks", name)).flat_map(|(_, it)| it.objects());
+    let mut fields = of_services.chain(blocks(documents, ["checks", "check"])).flatten();
+    fields.any(|(name, value)| is_one_of("args scriptargs", name) && !is_empty(value))
 }
 
 /// Returns the ids of the services, each with the token with which the agent registers it; empty: the default token.
@@ -72,8 +99,9 @@ pub(crate) fn file(documents: &[Document]) -> Json {
         service["checks"] = checks(own("check").chain(own("checks")).flat_map(|(_, value)| value.objects()).collect());
         service
     };
-    let services = blocks(documents, ["services", "service"]).into_iter().filter(|members| !is_of_mesh(members));
-    json!({ "services": services.map(service).collect::<Json>(), "checks": checks(blocks(documents, ["checks", "check"])) })
+    let services = in_force(documents, ["services", "service"]).into_iter();
+    let services = services.filter(|members| !is_of_mesh(members) && !is_of_servers(members));
+    json!({ "services": services.map(service).collect::<Json>(), "checks": checks(in_force(documents, ["checks", "check"])) })
 }
 
 /// Returns services in Consul's form, with the status that `status_of` returns for their id as the initial one of their checks.
@@ -111,47 +139,59 @@ pub(crate) fn with_status(documents: &[Document], status_of: impl Fn(&str) -> Op
     all.iter().copied().filter_map(repeated).collect()
 }
 
-pub(super) fn service(members: &Members) -> Vec<Forecast> {
+pub(super) fn service(members: &Members) -> Vec<Finding> {
     let what = format!("service {}", name(members));
     if is_of_mesh(members) {
-        return vec![Item::stays_behind(what, "it is a part of the service mesh, which Konsul does not have")];
+        return vec![
+            StaysBehind(LossKind::Mesh).on(what, "it is a part of the service mesh, which Konsul does not have"),
+        ];
     }
-    let mut items = vec![Item::comes_along(&what, COPY)];
+    if is_of_servers(members) {
+        let adds = members.iter().any(|(member, value)| !is_one_of("id name token", member) && !is_empty(value));
+        let why = "Konsul registers its servers with this id";
+        return vec![if adds {
+            StaysBehind(LossKind::Catalog).on(what, format!("{why}; another id keeps its port, tags and checks"))
+        } else {
+            NotNeeded.on(what, why)
+        }];
+    }
+    let mut items = vec![ComesAlong.on(&what, COPY)];
     for (member, value) in members {
         if is_one_of("check checks", member) {
             let checks = value.objects().into_iter().filter(|check| !check.is_empty());
             items.extend(checks.flat_map(|one| judged(format!("a check of the {what}"), one)));
         } else if !is_one_of("kind", member) && !is_one_of(OF_SERVICE, member) && !is_empty(value) {
-            items.push(unknown(member, &what));
+            let kind = if is_one_of("connect proxy", member) { LossKind::Mesh } else { LossKind::Catalog };
+            items.push(unknown(kind, member, &what));
         }
     }
     items
 }
 
-pub(super) fn check(members: &Members) -> Vec<Forecast> {
+pub(super) fn check(members: &Members) -> Vec<Finding> {
     judged(format!("check {}", name(members)), members)
 }
 
-fn judged(what: String, check: &Members) -> Vec<Forecast> {
+fn judged(what: String, check: &Members) -> Vec<Finding> {
     if is_in_container(check) {
-        return vec![Item::stays_behind(what, "Konsul runs no checks in containers; use a script")];
+        return vec![StaysBehind(LossKind::Checks).on(what, "Konsul runs no checks in containers; use a script")];
     }
     let others = check.iter().filter(|(member, value)| !is_one_of(OF_CHECK, member) && !is_empty(value));
-    let others = others.map(|(member, _)| unknown(member, &what));
-    std::iter::once(Item::comes_along(&what, COPY)).chain(others).collect()
+    let others = others.map(|(member, _)| unknown(LossKind::Checks, member, &what));
+    std::iter::once(ComesAlong.on(&what, COPY)).chain(others).collect()
 }
 
-fn unknown(member: &str, of: &str) -> Forecast {
-    Item::stays_behind(format!("{member} of {of}"), "Konsul does not support it")
+fn unknown(kind: LossKind, member: &str, of: &str) -> Finding {
+    StaysBehind(kind).on(format!("{member} of {of}"), "Konsul does not support it")
 }
 
-pub(super) fn watch(members: &Members) -> Vec<Forecast> {
+pub(super) fn watch(members: &Members) -> Vec<Finding> {
     let kind = scalar(members, "type").unwrap_or_default();
     let subject = ["key", "prefix", "service", "name"].into_iter().find_map(|member| scalar(members, member));
     let what = format!("watch of {kind} {}", subject.unwrap_or_default()).trim_end().to_owned();
     vec![match Watch::of(members) {
-        Ok(_) => Item::comes_along(what, "as a unit of konsul-watch@"),
-        Err(why) => Item::stays_behind(what, format!("{why}; its handler no longer runs")),
+        Ok(_) => ComesAlong.on(what, "as a unit of konsul-watch@"),
+        Err(why) => StaysBehind(LossKind::Watches).on(what, format!("{why}; its handler no longer runs")),
     }]
 }
 
@@ -239,7 +279,8 @@ mod tests {
 
     #[test]
     fn the_file_has_only_what_konsul_accepts() {
-        let text = r#"service { Name = "a" port = 1 token = "s" meta { Rack = "1" } connect { sidecar_service {} }
+        let text = r#"service { name = "consul" } service { name = "a" port = 2 } check { id = "c" ttl = "1s" }
+                      service { Name = "a" port = 1 token = "s" meta { Rack = "1" } connect { sidecar_service {} }
                                 checks = [{ ttl = "1s" }, { docker_container_id = "c" }] check { tcp = "h:1" } }
                       service { name = "p" kind = "mesh-gateway" } check { id = "c" args = ["x"] novel = 1 }"#;
         let checks = json!([{ "tcp": "h:1" }, { "ttl": "1s" }]);

@@ -1,128 +1,147 @@
-//! Judges the configuration of an agent as a whole: a setting that has no effect beside the others is no loss. Also names where Konsul
-//! behaves differently without any setting.
+//! Judges the configuration of an agent as a whole: what is in force, including Consul's defaults, and where Konsul behaves differently.
 
 use super::{
-    configuration::{Document, text},
-    settings,
+    configuration::{Document, is_on, of_tls, text, values},
+    definitions,
+    finding::{
+        Finding,
+        Verdict::{Differs, StaysBehind, Stops},
+    },
 };
-use crate::cmd::transfer::{Datacenters, Forecast, Verdict};
+use crate::cmd::migrate::loss::LossKind;
+use std::net::{IpAddr, SocketAddr};
 
-/// A difference that only the operator can judge, because Consul does not show whether a client depends on it.
-pub(crate) struct Difference {
-    pub(crate) what: &'static str,
-    pub(crate) effect: &'static str,
+/// The names of one setting in the versions of Consul, the one that takes precedence first.
+const VERIFY_INCOMING: [&str; 4] =
+    ["tls.https.verify_incoming", "verify_incoming_https", "tls.defaults.verify_incoming", "verify_incoming"];
+const DNS_PORT: u16 = 53;
+
+fn first<'d>(documents: &'d [Document], names: &[&str]) -> Option<&'d str> {
+    names.iter().find_map(|name| text(documents, name)).map(|(value, _)| value)
 }
 
-/// Returns the verdicts on all settings.
-pub(crate) fn forecast(documents: &[Document], datacenters: &Datacenters) -> Vec<Forecast> {
-    let mut all = Vec::new();
-    for document in documents {
-        let suffix = format!(" in {}", document.origin);
-        for mut item in settings::forecast(document) {
-            if let Some(verdict) = item.what.strip_suffix(&suffix).and_then(|it| in_force(it, documents, datacenters)) {
-                item.verdict = verdict;
-            }
-            all.push(item);
-        }
-    }
-    all
+pub(crate) fn is_server(documents: &[Document]) -> bool {
+    is_on(documents, "server") || is_on(documents, "dev")
 }
 
-/// Returns the verdict on a setting whose effect depends on the values that are in force.
-fn in_force(name: &str, documents: &[Document], datacenters: &Datacenters) -> Option<Verdict<String>> {
-    let value = |name: &str| text(documents, name).map(|(value, _)| value);
-    let is_closed = |port: &str| value(port).is_some_and(|port| port.starts_with('-'));
-    let idle = |why: &str| Some(Verdict::NotNeeded(why.to_owned()));
-    let lost = |effect: &str| Some(Verdict::StaysBehind(effect.to_owned()));
-    match name {
-        "addresses.grpc" if value("ports.grpc").is_none() || is_closed("ports.grpc") => idle("its port is closed"),
-        // Servers open this one by default.
-        "addresses.grpc_tls" if is_closed("ports.grpc_tls") => idle("its port is closed"),
-        "advertise_addr_wan" | "advertise_addr_wan_ipv4" | "advertise_addr_wan_ipv6" | "translate_wan_addrs"
-            if datacenters.others.is_empty() =>
-        {
-            idle("there is no other datacenter")
-        }
-        "tls_min_version" | "tls.defaults.tls_min_version" | "tls.https.tls_min_version"
-            if matches!(value(name), Some("tls12" | "TLSv1_2")) =>
-        {
-            idle("Konsul also accepts TLS 1.2 and newer")
-        }
-        "acl.default_policy" | "acl_default_policy"
-            if !value("acl.enabled").map_or_else(|| value("acl_datacenter").is_some(), |on| on != "false") =>
-        {
-            idle("access control is off")
-        }
-        "discovery_max_stale" if !matches!(value(name), None | Some("0" | "0s")) => {
-            lost("reads of the catalog and of health need a leader, unless the client adds ?stale")
-        }
-        "reconnect_timeout" if value(name).is_some() => lost("a failed host stays until `konsulctl cluster remove`"),
-        "discard_check_output" if value(name) == Some("true") => lost("the output of checks is stored and shown"),
-        _ => None,
-    }
+pub(crate) fn has_access_control(documents: &[Document]) -> bool {
+    text(documents, "acl.enabled").map_or_else(|| text(documents, "acl_datacenter").is_some(), |(on, _)| on == "true")
 }
 
-pub(crate) fn differences(has_access_control: bool) -> Vec<Difference> {
-    let of_permissions = if has_access_control {
-        Difference {
-            what: "services in files",
-            effect: "they need no token, so root on a host can register any service; the role konsul-agents limits that",
-        }
-    } else {
-        Difference {
-            what: "administration",
-            effect: "it stays open to all clients of servers, but agents refuse commands such as `consul snapshot save`",
-        }
+pub(super) fn has_https(documents: &[Document]) -> bool {
+    text(documents, "ports.https").is_some_and(|(port, _)| port.parse::<u16>().is_ok_and(|port| port > 0))
+}
+
+pub(crate) fn has_ui(documents: &[Document]) -> bool {
+    first(documents, &["ui_config.enabled", "ui", "dev"]) == Some("true")
+        || first(documents, &["ui_config.dir", "ui_dir"]).is_some()
+}
+
+/// Returns whether a file defines a script check, or a client may register one.
+pub(crate) fn runs_scripts(documents: &[Document]) -> bool {
+    is_on(documents, "enable_script_checks") || definitions::has_scripts(documents)
+}
+
+/// Returns whether clients of HTTPS need a certificate. `None`: the settings contradict each other, and the version decides. Before 1.12,
+/// either of the old settings switched the check on.
+pub(crate) fn verifies_clients(documents: &[Document]) -> Option<bool> {
+    let verifies = first(documents, &VERIFY_INCOMING) == Some("true");
+    (verifies || !is_on(documents, "verify_incoming") || !values(documents, "tls").is_empty()).then_some(verifies)
+}
+
+/// Returns the recursors of all files. `None` stands for a name or a template.
+pub(crate) fn recursors(documents: &[Document]) -> Vec<Option<SocketAddr>> {
+    let address = |text: &str| {
+        let ip = text.trim_matches(['[', ']']).parse::<IpAddr>();
+        ip.map(|ip| SocketAddr::new(ip, DNS_PORT)).or_else(|_| text.parse()).ok()
     };
-    vec![
-        Difference {
-            what: "`consul snapshot save`",
-            effect: "its archive holds only keys; `konsulctl snapshot save` makes a complete backup",
-        },
-        of_permissions,
-        Difference {
-            what: "a reverse proxy to 127.0.0.1",
-            effect: "it gets status 403 if it forwards a domain in the Host header; add that to http.allowed_hosts",
-        },
-        Difference {
-            what: "Consul's configuration files",
-            effect: "they have no effect after the switch; deploy services to /etc/konsul/services.d",
-        },
-        Difference {
-            what: "a host that is shut down",
-            effect: "it stays in the catalog as failed, until `konsulctl cluster remove`",
-        },
+    let all = ["recursor", "recursors"].into_iter().flat_map(|name| values(documents, name));
+    all.flat_map(|(value, _)| value.texts()).filter(|text| !["", "null"].contains(text)).map(address).collect()
+}
+
+/// Returns the findings that no single setting causes.
+pub(super) fn of_agent(documents: &[Document]) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let allows = first(documents, &["acl.default_policy", "acl_default_policy"]) != Some("deny");
+    if allows && is_server(documents) && has_access_control(documents) {
+        let why = "Konsul refuses what no rule allows; first give the clients their permissions, and set \
+                   acl.default_policy = \"deny\" in Consul";
+        found.push(Stops.on("the default policy \"allow\"", why));
+    }
+    if has_https(documents) && of_tls(documents, "cert_file").is_none() {
+        let effect = "it is in no file, as with auto_encrypt, so the port gets one of Konsul's CA; clients that verify \
+                      it need the output of `konsulctl ca export` in their CA file";
+        found.push(StaysBehind(LossKind::Tls).on("the certificate for HTTPS", effect));
+    }
+    // Konsul would otherwise accept clients that Consul refuses.
+    if has_https(documents) && verifies_clients(documents) != Some(false) && of_tls(documents, "ca_file").is_none() {
+        found.push(Stops.on("the CA of clients", "Konsul needs it in one file; set ca_file"));
+    }
+    found.extend(differences(documents).chain(templates(documents)));
+    found
+}
+
+fn differences(documents: &[Document]) -> impl Iterator<Item = Finding> {
+    let is_client = !is_server(documents);
+    // `cluster.leave_on_shutdown` is no equivalent: a host that has left needs a new join token, and could not take part in `back`.
+    let leaves = text(documents, "leave_on_terminate").map_or(is_client, |(on, _)| on == "true");
+    let shut_down = "it stays in the catalog as failed, and returns at its next boot; for agents that never return, set \
+                     cluster.leave_on_shutdown after `migrate finish`";
+    let is_consistent = first(documents, &["dns_config.allow_stale"]) == Some("false");
+    [
+        leaves.then(|| Differs.on("this host when it is shut down", shut_down)),
+        runs_scripts(documents)
+            .then(|| Differs.on("script checks", "they run as the user konsul, and in both systems until the switch")),
+        is_consistent
+            .then(|| Differs.on("DNS", "any server answers, also without a leader; dns.max_stale limits the age")),
     ]
+    .into_iter()
+    .flatten()
+}
+
+/// Names the addresses that Consul evaluates at each start.
+fn templates(documents: &[Document]) -> impl Iterator<Item = Finding> {
+    let of_server = ["bind_addr", "advertise_addr"].into_iter().filter(|_| is_server(documents));
+    let names = ["client_addr", "addresses.http", "addresses.https", "addresses.dns"].into_iter().chain(of_server);
+    let effect = "konsul.toml gets the present address; change it there if the host gets another one";
+    let templates = names.filter(|name| text(documents, name).is_some_and(|(value, _)| value.contains("{{")));
+    templates.map(move |name| Differs.on(format!("the template in {name}"), effect))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{cmd::transfer::Item, hcl};
+    use crate::cmd::migrate::consul::configuration::parsed;
 
-    fn losses(files: &[&str], others: &[&str]) -> usize {
-        let documents: Vec<_> =
-            files.iter().map(|it| Document { origin: "a".to_owned(), settings: hcl::parse(it) }).collect();
-        let datacenters =
-            Datacenters { own: "dc1".to_owned(), others: others.iter().map(|it| (*it).to_owned()).collect() };
-        forecast(&documents, &datacenters).into_iter().filter_map(Item::loss).count()
+    #[test]
+    fn the_setting_for_https_takes_precedence() {
+        for (text, expected) in [
+            ("", Some(false)),
+            ("verify_incoming = true", Some(true)),
+            ("verify_incoming = false verify_incoming_https = true", Some(true)),
+            ("verify_incoming = true verify_incoming_https = false", None),
+            ("verify_incoming = true tls { https { verify_incoming = false } }", Some(false)),
+            ("verify_incoming_https = false tls { defaults { verify_incoming = true } }", Some(false)),
+        ] {
+            assert_eq!(verifies_clients(&parsed(&[text])), expected, "{text}");
+        }
     }
 
     #[test]
-    fn a_setting_is_a_loss_only_if_it_has_an_effect() {
-        for (harmless, addition) in [
-            (r#"addresses { grpc = "::1" } ports { grpc = -1 }"#, "ports { grpc = 8502 }"),
-            (r#"acl { default_policy = "allow" }"#, "acl { enabled = true }"),
-            (r#"acl_default_policy = "allow""#, r#"acl_datacenter = "dc1""#),
-            (r#"tls_min_version = "tls12""#, r#"tls_min_version = "tls13""#),
-            (r#"discovery_max_stale = "0s""#, r#"discovery_max_stale = "5s""#),
-            ("", r#"reconnect_timeout = "8h""#),
-            ("discard_check_output = false", "discard_check_output = true"),
+    fn only_what_applies_to_this_agent_is_named() {
+        for (text, expected) in [
+            ("enable_local_script_checks = true", None),
+            (r#"acl { enabled = true default_policy = "deny" }"#, None),
+            ("acl { enabled = true }", Some(Stops)),
+            (r#"ports { https = 1 } cert_file = "c" ca_path = "d" verify_incoming = true"#, Some(Stops)),
+            ("ports { https = 1 }", Some(StaysBehind(LossKind::Tls))),
+            (r#"client_addr = "{{ GetPrivateIP }}""#, Some(Differs)),
+            (r#"service { name = "a" check { args = ["b"] } }"#, Some(Differs)),
+            ("server = false", Some(Differs)),
+            ("server = false leave_on_terminate = false", None),
         ] {
-            assert_eq!(losses(&[harmless], &[]), 0, "{harmless}");
-            assert_ne!(losses(&[harmless, addition], &[]), 0, "{addition}");
+            let found: Vec<_> = of_agent(&parsed(&["server = true", text])).iter().map(|it| it.verdict).collect();
+            assert_eq!(found, Vec::from_iter(expected), "{text}");
         }
-        let wan = [r#"advertise_addr_wan = "10.0.0.1""#];
-        assert_eq!([losses(&wan, &[]), losses(&wan, &["dc2"])], [0, 1]);
     }
 }

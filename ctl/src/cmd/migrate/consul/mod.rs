@@ -3,6 +3,7 @@
 pub(super) mod configuration;
 pub(super) mod definitions;
 pub(super) mod effects;
+pub(super) mod finding;
 pub(super) mod objects;
 pub(super) mod process;
 pub(super) mod raft;

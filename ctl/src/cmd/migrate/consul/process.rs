@@ -12,7 +12,7 @@ use std::{
 const LISTENING: &str = "0A";
 
 /// A process of `consul agent`.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Process {
     /// Its directory in `/proc`.
     pub(crate) dir: PathBuf,
@@ -39,10 +39,7 @@ pub(crate) fn agents() -> anyhow::Result<Vec<Process>> {
 
 /// Returns whether the agent in this unit accepts the connections to this address.
 pub(crate) fn listens(unit: &str, address: SocketAddr) -> anyhow::Result<bool> {
-    let covers = |own: &SocketAddr| *own == address || (own.ip().is_unspecified() && own.port() == address.port());
-    let mut agents = agents()?.into_iter().filter(|agent| agent.unit().as_deref() == Some(unit));
-    // A process that has just ended has no list of sockets.
-    Ok(agents.any(|agent| agent.listeners().is_ok_and(|all| all.iter().any(covers))))
+    Ok(agents()?.iter().any(|agent| agent.unit().as_deref() == Some(unit) && agent.listens(address)))
 }
 
 /// Returns the line of `/proc/PID/cgroup` that names a system service. Users choose the names below their own service manager.
@@ -107,16 +104,43 @@ impl Process {
     pub(crate) fn listeners(&self) -> anyhow::Result<BTreeSet<SocketAddr>> {
         let files = fs::read_dir(self.dir.join("fd")).context("list the sockets of Consul")?;
         let own: BTreeSet<PathBuf> = files.flatten().filter_map(|file| fs::read_link(file.path()).ok()).collect();
-        // A kernel without IPv6 lacks the second table.
-        let tables = ["net/tcp", "net/tcp6"].map(|name| fs::read_to_string(self.dir.join(name)).unwrap_or_default());
-        let listener = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-            [_, local, _, LISTENING, _, _, _, _, _, inode, ..] => {
-                own.contains(Path::new(&format!("socket:[{inode}]"))).then(|| address(local))?
-            }
-            _ => None,
-        };
-        Ok(tables.iter().flat_map(|table| table.lines()).filter_map(listener).collect())
+        let is_own = |socket: &Socket| own.contains(Path::new(&format!("socket:[{}]", socket.inode)));
+        Ok(sockets(&self.dir).into_iter().filter(is_own).map(|socket| socket.address).collect())
     }
+
+    /// Returns whether it accepts the connections to this address. A process that has just ended has no list of sockets.
+    pub(crate) fn listens(&self, address: SocketAddr) -> bool {
+        self.listeners().is_ok_and(|all| all.iter().any(|own| covers(*own, address)))
+    }
+}
+
+/// A socket that accepts TCP connections.
+struct Socket {
+    address: SocketAddr,
+    user: u32,
+    inode: u64,
+}
+
+/// Returns the sockets in the network namespace of a process.
+fn sockets(dir: &Path) -> Vec<Socket> {
+    // A kernel without IPv6 lacks the second table.
+    let tables = ["net/tcp", "net/tcp6"].map(|name| fs::read_to_string(dir.join(name)).unwrap_or_default());
+    let socket = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [_, local, _, LISTENING, _, _, _, user, _, inode, ..] => {
+            Some(Socket { address: address(local)?, user: user.parse().ok()?, inode: inode.parse().ok()? })
+        }
+        _ => None,
+    };
+    tables.iter().flat_map(|table| table.lines()).filter_map(socket).collect()
+}
+
+/// Returns the users who accept connections to this address. Unlike their processes, they are visible without root.
+pub(crate) fn users_at(address: SocketAddr) -> Vec<u32> {
+    sockets(Path::new("/proc/self")).iter().filter(|it| covers(it.address, address)).map(|it| it.user).collect()
+}
+
+fn covers(listener: SocketAddr, address: SocketAddr) -> bool {
+    listener == address || (listener.ip().is_unspecified() && listener.port() == address.port())
 }
 
 /// Parses an address of `/proc/net/tcp`, which consists of words in the byte order of the host.

@@ -8,14 +8,14 @@ use crate::{
         discovery::import::mirror::{self, Mirror, To},
         migrate::{
             consul::{
-                objects,
+                finding, objects,
                 raft::{self, Raft},
             },
             loss::{LossKind, Losses},
             record::{self, Reports},
             seam::{ClusterCopy, Target},
         },
-        transfer::{Datacenters, Item, may_hide_entries},
+        transfer::may_hide_entries,
     },
 };
 use anyhow::ensure;
@@ -77,11 +77,7 @@ impl ClusterCopy for ToKonsul<'_> {
             "the stored token may not read everything in Consul; run `sudo konsulctl migrate prepare --token-file FILE` with \
              a management token"
         );
-        let mut losses =
-            Losses::of(LossKind::Mesh, objects::unsupported(consul).await?.into_iter().filter_map(Item::loss));
-        let others = Datacenters::read(consul).await?.others.into_iter();
-        losses
-            .add(LossKind::Datacenters, others.map(|name| format!("datacenter {name}: requests to and from it fail")));
+        let mut losses = finding::losses(&objects::unsupported(consul).await?);
         if self.scope.state.has_one_server {
             losses.add(LossKind::Sessions, keys::bound_to_checks(consul).await?);
         }

@@ -1,9 +1,6 @@
 //! What `prepare` has learned about Consul on this host. It is stored, because Consul does not run after the switch.
 
-use super::{
-    ports::{Port, Protocol},
-    system,
-};
+use super::{ports::Port, system};
 use crate::{
     client::Client,
     cmd::migrate::{
@@ -71,20 +68,13 @@ pub(crate) fn konsul() -> Client {
     Client::new(vec![Server::Unix(ADMIN_SOCKET.into())], TIMEOUT)
 }
 
-/// Returns the first port of Konsul for HTTP. It keeps its side port if Consul has none.
-pub(super) fn http_port(ports: &[Port]) -> Port {
-    let protocol = Protocol::Http;
-    let own = ports.iter().copied().find(|port| port.protocol == protocol);
-    own.unwrap_or_else(|| Port { protocol, address: protocol.konsul_aside() })
-}
-
 /// Returns a client that sends this token, and not that of the environment.
 pub(super) fn client(port: Port, target: Target, token: HeaderValue) -> Client {
     Client::new(vec![port.server(target)], TIMEOUT).by(Some(token))
 }
 
 /// Returns a client that only talks to the agent in this unit. While Consul is down, any user can open its port to collect tokens.
-fn guarded_client(unit: String, port: Port, target: Target, token: HeaderValue) -> Client {
+pub(super) fn guarded_client(unit: String, port: Port, target: Target, token: HeaderValue) -> Client {
     client(port, target, token).guarded(Arc::new(move || match process::listens(&unit, port.at(target)) {
         Ok(true) => Ok(()),
         Ok(false) => Err(format!("{unit} does not listen there")),
@@ -148,7 +138,7 @@ impl Installation {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::ports::Protocol, *};
 
     #[tokio::test]
     async fn another_process_at_the_port_of_consul_gets_no_connection() {

@@ -4,6 +4,7 @@ use super::ports::{PEER, Port, Protocol};
 use crate::{
     cmd::migrate::consul::{
         configuration::{Document, text, values},
+        effects,
         settings::{self, Form},
     },
     duration,
@@ -16,10 +17,8 @@ use toml::Value as Toml;
 pub(crate) const DEFAULT_TOKEN: &str = "/etc/konsul/default.token";
 const HEAD: &str = "# `konsulctl migrate prepare` wrote this file from the configuration of Consul. konsul.toml(5) describes all keys.\n\
                     # Until the switch, Konsul listens on other ports: see `systemctl cat konsul`.\n";
-const RUNNING: &str = "the running Consul";
+pub(super) const RUNNING: &str = "the running Consul";
 const USUAL: &str = "Consul's default";
-/// The names of a setting for HTTPS in the versions of Consul, the one that takes precedence first.
-const TLS_PREFIXES: [&str; 3] = ["tls.https.", "tls.defaults.", ""];
 
 /// The properties of the running agent that its files do not show reliably.
 pub(super) struct Facts<'f> {
@@ -28,25 +27,19 @@ pub(super) struct Facts<'f> {
     pub(super) ports: &'f [Port],
     /// For a server: the address on which it listens for other servers, and the one that they connect to.
     pub(super) peer: Option<(IpAddr, IpAddr)>,
-    pub(super) has_default_token: bool,
 }
 
 /// Keys with their values and origins.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Config(BTreeMap<String, (Toml, String)>);
 
-/// Returns a setting for HTTPS, with its origin.
-pub(super) fn of_tls<'d>(documents: &'d [Document], name: &str) -> Option<(&'d str, &'d str)> {
-    TLS_PREFIXES.iter().find_map(|prefix| text(documents, &format!("{prefix}{name}")))
-}
-
 impl Config {
-    pub(super) fn of(documents: &[Document], facts: &Facts<'_>) -> anyhow::Result<Self> {
+    pub(super) fn of(documents: &[Document]) -> anyhow::Result<Self> {
         let mut config = Self::default();
         config.set("cluster.form", "init", "`migrate prepare`, which forms or joins the cluster");
-        config.set("dns.reverse", true, USUAL);
-        config.set("dns.mark_truncated", false, USUAL);
-        config.set_facts(facts);
+        config.set("http.allowed_hosts", vec!["*"], "Consul, which accepts every host name");
+        config.set("http.ui", effects::has_ui(documents), "Consul's setting for its web page");
+        config.set_dns(documents);
         for (name, key, form) in settings::copied() {
             let Some((value, origin)) = text(documents, name) else { continue };
             let value = converted(value, form).with_context(|| format!("{name} in {origin} is not valid"))?;
@@ -70,22 +63,35 @@ impl Config {
         self.0.insert(key.to_owned(), (value.into(), origin.replace(char::is_control, " ")));
     }
 
-    fn set_facts(&mut self, facts: &Facts<'_>) {
+    /// Without a value of its own, an agent of Consul uses the default, but one of Konsul uses the value of its server.
+    fn set_dns(&mut self, documents: &[Document]) {
+        self.set("dns.domain", "consul", USUAL);
+        self.set("dns.reverse", true, USUAL);
+        self.set("dns.mark_truncated", false, USUAL);
+        self.set("dns.only_passing", false, USUAL);
+        self.set("dns.udp_answers_max", 3, USUAL);
+        for key in ["dns.node_ttl", "dns.service_ttl", "dns.soa_minimum", "dns.max_stale"] {
+            self.set(key, "0s", USUAL);
+        }
+        if !effects::is_server(documents) {
+            let domain = text(documents, "domain").map_or("consul", |(domain, _)| domain.trim_matches('.'));
+            self.set("dns.alt_domain", domain, "Consul's default, which is no second domain");
+        }
+        let recursors: Vec<String> = effects::recursors(documents).iter().flatten().map(ToString::to_string).collect();
+        if !recursors.is_empty() {
+            self.set("dns.recursors", recursors, "recursors");
+            self.set("dns.recursor_clients", vec!["0.0.0.0/0", "::/0"], "Consul, which recurses for every client");
+        }
+    }
+
+    pub(super) fn set_facts(&mut self, facts: &Facts<'_>) {
         self.set("node.name", facts.name, RUNNING);
         self.set("http.datacenter", facts.datacenter, RUNNING);
         for protocol in Protocol::ALL {
             let own = facts.ports.iter().filter(|port| port.protocol == protocol);
             let addresses: Vec<String> = own.map(|port| port.address.to_string()).collect();
-            match (protocol, addresses.is_empty()) {
-                (Protocol::Http, true) => {
-                    self.set(
-                        "http.listen",
-                        vec![protocol.konsul_aside().to_string()],
-                        "`migrate`, which needs plain HTTP",
-                    );
-                }
-                (Protocol::Https, true) => {}
-                _ => self.set(&format!("{}.listen", protocol.name()), addresses, RUNNING),
+            if protocol != Protocol::Https || !addresses.is_empty() {
+                self.set(&format!("{}.listen", protocol.name()), addresses, RUNNING);
             }
         }
         let address = |ip| std::net::SocketAddr::new(ip, PEER).to_string();
@@ -93,9 +99,6 @@ impl Config {
         self.set("peer.listen", address(facts.peer.map_or_else(|| IpAddr::from([0; 4]), |(listen, _)| listen)), origin);
         if let Some((_, advertised)) = facts.peer {
             self.set("peer.advertise", address(advertised), origin);
-        }
-        if facts.has_default_token {
-            self.set("http.default_token_file", DEFAULT_TOKEN, RUNNING);
         }
     }
 
@@ -166,7 +169,7 @@ fn converted(value: &str, form: Form) -> Option<Toml> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::hcl;
+    use crate::{cmd::migrate::consul::configuration::parsed, hcl};
 
     #[test]
     fn the_last_value_of_a_setting_applies_and_names_its_file() {
@@ -182,8 +185,10 @@ mod tests {
         ];
         let documents = documents.map(|(name, text)| Document { origin: name.to_owned(), settings: hcl::parse(text) });
         let ports = [Port { protocol: Protocol::Http, address: "[::]:80".parse().unwrap() }];
-        let facts = Facts { name: "n1", datacenter: "fra1", ports: &ports, peer: None, has_default_token: false };
-        let text = Config::of(&documents, &facts).unwrap().text();
+        let facts = Facts { name: "n1", datacenter: "fra1", ports: &ports, peer: None };
+        let mut config = Config::of(&documents).unwrap();
+        config.set_facts(&facts);
+        let text = config.text();
         for line in [
             r#"domain = "b" # from domain in b.json"#,
             r#"node_ttl = "90s" # from dns_config.node_ttl in a.hcl"#,
@@ -192,11 +197,27 @@ mod tests {
             r#"meta = ["Rack=1"] #"#,
             r#"script_checks = "files" #"#,
             r#"listen = ["[::]:80"] #"#,
-            "[dns]\ndomain",
+            "[dns]\nalt_domain = \"b\"",
         ] {
             assert!(text.contains(line), "{line}\n{text}");
         }
         assert_eq!(text.parse::<toml::Table>().unwrap()["dns"]["listen"], Toml::Array(Vec::new()));
+    }
+
+    #[test]
+    fn konsul_serves_the_clients_that_consul_served() {
+        let mut config = Config::of(&parsed(&[r#"recursors = ["10.0.0.2"]"#, r#"recursors = ["[::2]:54"]"#])).unwrap();
+        let ports = [Port { protocol: Protocol::Https, address: "[::]:443".parse().unwrap() }];
+        config.set_facts(&Facts { name: "n1", datacenter: "dc1", ports: &ports, peer: None });
+        for (key, expected) in [
+            ("dns.recursors", r#"["10.0.0.2:53", "[::2]:54"]"#),
+            ("dns.recursor_clients", r#"["0.0.0.0/0", "::/0"]"#),
+            ("http.allowed_hosts", r#"["*"]"#),
+            ("http.listen", "[]"),
+            ("http.ui", "false"),
+        ] {
+            assert_eq!(config.0[key].0.to_string(), expected);
+        }
     }
 
     #[test]

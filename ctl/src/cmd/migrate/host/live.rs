@@ -64,7 +64,9 @@ impl<'h> LiveHost<'h> {
     /// Returns whether `prepare` would now give another result.
     async fn has_setup_changed(&mut self) -> anyhow::Result<bool> {
         let fingerprint = self.fingerprint();
-        let has_changed = Box::pin(Setup::derive()).await?.installation != *self.host;
+        let setup = Box::pin(Setup::derive()).await?;
+        ensure!(setup.reaches_servers, "Consul reaches none of its servers");
+        let has_changed = setup.installation != *self.host;
         self.derived = Some((fingerprint, has_changed));
         Ok(has_changed)
     }

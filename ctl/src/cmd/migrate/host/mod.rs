@@ -11,9 +11,10 @@ mod probe;
 mod registrations;
 mod relay;
 mod setup;
-pub(super) mod surroundings;
+mod surroundings;
 pub(super) mod system;
 mod units;
+pub(super) mod validation;
 
 pub(super) use installation::{Installation, konsul};
 pub(super) use live::LiveHost;

@@ -1,29 +1,28 @@
 //! Derives everything that Konsul needs on this host from the running Consul. Changes nothing.
 
 use super::{
-    installation::{Installation, Service, client, http_port},
-    konsul_toml::{Config, DEFAULT_TOKEN, Facts, of_tls},
+    installation::{Installation, Service, guarded_client},
+    konsul_toml::{Config, DEFAULT_TOKEN, Facts, RUNNING},
     ports::{Port, Protocol},
     surroundings::{self, Variables},
     system::{self, Readers},
+    validation,
 };
 use crate::{
     checksum::Checksum,
-    client::Client,
+    client::{Client, ClientError},
     cmd::{
         acl::import::default_token,
         migrate::consul::{
-            configuration::{self, Document},
+            configuration::{self, Document, is_on, of_tls},
             definitions::Watch,
             effects,
+            finding::{self, Finding, Verdict},
             process::{self, Process},
             settings,
         },
-        migrate::{
-            loss::{LossKind, Losses},
-            seam::Target,
-        },
-        transfer::{Datacenters, Item},
+        migrate::{loss::LossKind, seam::Target},
+        transfer::Datacenters,
     },
     exit::unmet,
     file, hcl, json,
@@ -44,6 +43,8 @@ use std::{
 
 pub(crate) const CONFIG: &str = "/etc/konsul/konsul.toml";
 const SERVER_PORT: u16 = 8300;
+const CLIENT_CA: (&str, &str) = ("ca_file", "https.client_ca_file");
+const VERIFY_VARIABLE: &str = "CONSUL_HTTP_SSL_VERIFY";
 
 /// A file for Konsul.
 pub(crate) struct File {
@@ -55,6 +56,9 @@ pub(crate) struct File {
 pub(crate) struct Setup {
     pub(crate) installation: Installation,
     pub(crate) files: Vec<File>,
+    pub(crate) findings: Vec<Finding>,
+    /// If not, as on a client that was left out of the switch, the datacenter and the default token are those of Consul's files.
+    pub(crate) reaches_servers: bool,
 }
 
 /// The parts of a setup that its steps add to.
@@ -64,77 +68,117 @@ struct SetupDraft<'d> {
     /// The ids of Consul's user and group.
     owner: (u32, u32),
     files: Vec<File>,
-    losses: Vec<String>,
+    findings: Vec<Finding>,
+}
+
+/// The properties of an agent that only its servers can confirm.
+struct Membership {
+    datacenter: String,
+    default_secret: Option<String>,
+    /// The accessor of the token for DNS.
+    dns_token: Option<String>,
 }
 
 impl Setup {
+    /// Returns the setup for `prepare`, or all that stops it.
     pub(crate) async fn derive() -> anyhow::Result<Self> {
+        let setup = Box::pin(Self::examine()).await?;
+        let stops: Vec<_> =
+            setup.findings.iter().filter(|it| it.verdict == Verdict::Stops).map(Finding::line).collect();
+        if stops.is_empty() { Ok(setup) } else { Err(unmet(stops.join("\n"))) }
+    }
+
+    /// Returns the setup even if one of its findings stops the move, so that `plan` can show all of them.
+    pub(crate) async fn examine() -> anyhow::Result<Self> {
         let process = only_agent()?;
         let service = service(&process).await?;
         let documents = service.configuration();
-        if let Some(Document { origin, settings: Err(error) }) = documents.iter().find(|it| it.settings.is_err()) {
-            return Err(unmet(format!("read {origin}: {error}")));
-        }
-        let text = |name| configuration::text(&documents, name).map(|(text, _)| text);
         let listeners = process.listeners()?;
-        let mut ports = ports(&documents, &listeners);
-        let api = api(&ports).context("Consul has no port for HTTP")?;
+        let ports = ports(&documents, &listeners);
+        let api = api(&ports).ok_or_else(|| unmet("Consul has no TCP port for HTTP or HTTPS"))?;
         let identity = identity(&documents, &service.working_dir);
         tls::only_to_own_host(identity.clone());
-        let consul = client(api, Target::Owner, HeaderValue::from_static(""));
-        let datacenters = Datacenters::read(&consul).await?;
-        let items = effects::forecast(&documents, &datacenters).into_iter();
-        let losses = items.chain(surroundings::forecast(&process, &documents).await?).filter_map(Item::loss).collect();
+        let consul = guarded_client(service.unit.clone(), api, Target::Owner, HeaderValue::from_static(""));
+        let confirmed = Membership::read(&consul, &documents).await?;
+        let reaches_servers = confirmed.is_some();
+        let Membership { datacenter, default_secret, dns_token } =
+            confirmed.unwrap_or_else(|| Membership::configured(&documents));
         let mut draft = SetupDraft {
             documents: &documents,
             working_dir: &service.working_dir,
             owner: process.owner()?,
             files: Vec::new(),
-            losses,
+            findings: settings::forecast(&documents),
         };
-        draft.check_ports(&mut ports);
-        let default = default_token(&consul).await?;
-        let name = text("node_name").map_or_else(server::host_name, str::to_owned);
-        let is_server = text("server") == Some("true");
+        draft.findings.extend(surroundings::forecast(&process, &service.unit, &documents).await?);
+        let name = configuration::text(&documents, "node_name").map_or_else(server::host_name, |it| it.0.to_owned());
+        let is_server = effects::is_server(&documents);
         let peer = if is_server { Some(peer(&documents, &listeners, &consul).await?) } else { None };
-        let datacenter = &datacenters.own;
-        let facts = Facts { name: &name, datacenter, ports: &ports, peer, has_default_token: default.is_some() };
-        let mut config = Config::of(&documents, &facts)?;
-        pin_dns_defaults(&mut config, &documents);
-        draft.certificates(&mut config, ports.iter().any(|port| port.protocol == Protocol::Https))?;
-        draft.add(CONFIG, config.text(), Readers::All);
-        if let Some(token) = &default {
-            draft.add(DEFAULT_TOKEN, json::text(token, "SecretID"), Readers::Konsul);
-        }
-        let watches = draft.watches(http_port(&ports).at(Target::Owner), &surroundings::variables(&process)?);
-        let of_dns = match text("acl.tokens.dns") {
-            Some(secret) => Some(client(api, Target::Owner, secret.parse()?).get::<Value>("/v1/acl/token/self").await?),
-            None => default,
-        };
-        let dns_token = of_dns.map(|token| json::text(&token, "AccessorID").to_owned());
-        let SetupDraft { files, losses, .. } = draft;
-        let losses = Losses::of(LossKind::Settings, losses);
+        let mut config = Config::of(&documents)?;
+        config.set_facts(&Facts { name: &name, datacenter: &datacenter, ports: &ports, peer });
+        let certificates = certificate_keys(&documents, &ports).await?;
+        draft.configure(config, &certificates, default_secret).await?;
+        let verifies = certificates.contains(&CLIENT_CA);
+        let watches = draft.watches(api, identity.as_ref().filter(|_| verifies), &surroundings::variables(&process)?);
+        let SetupDraft { files, findings, .. } = draft;
+        let losses = finding::losses(&findings);
         let mut checksum = Checksum::default();
         files.iter().try_for_each(|file| checksum.write_all(&file.content))?;
         let checksum = checksum.into_hex();
         let installation =
             Installation { name, is_server, service, ports, api, identity, watches, dns_token, losses, checksum };
-        Ok(Self { installation, files })
+        Ok(Self { installation, files, findings, reaches_servers })
     }
 }
 
-/// Without a value of its own, an agent of Consul uses the default, but one of Konsul uses the value of its server.
-fn pin_dns_defaults(config: &mut Config, documents: &[Document]) {
-    for (_, key, _) in settings::copied().filter(|(name, ..)| configuration::text(documents, name).is_none()) {
-        let value: toml::Value = match key {
-            "dns.domain" => "consul".into(),
-            "dns.node_ttl" | "dns.service_ttl" | "dns.soa_minimum" | "dns.max_stale" => "0s".into(),
-            "dns.only_passing" => false.into(),
-            "dns.udp_answers_max" => 3.into(),
-            _ => continue,
+impl Membership {
+    /// Returns `None` for a client that reaches no server.
+    async fn read(consul: &Client, documents: &[Document]) -> anyhow::Result<Option<Self>> {
+        let has_failed = |error: &anyhow::Error| error.downcast_ref().and_then(ClientError::status) == Some(500);
+        let datacenter = match Datacenters::read(consul).await {
+            Err(error) if has_failed(&error) && !effects::is_server(documents) => return Ok(None),
+            datacenters => datacenters?.own,
         };
-        config.set(key, value, "Consul's default");
+        let default = default_token(consul).await?;
+        let default_secret = default.as_ref().map(|token| json::text(token, "SecretID").to_owned());
+        let of_dns = match configuration::text(documents, "acl.tokens.dns") {
+            Some((secret, origin)) if effects::has_access_control(documents) => {
+                let token = consul.again().by(Some(secret.parse()?)).get::<Value>("/v1/acl/token/self").await;
+                Some(token.map_err(|error| unmet(format!("look up the token for DNS in {origin}: {error}")))?)
+            }
+            Some(_) | None => default,
+        };
+        let dns_token = of_dns.map(|token| json::text(&token, "AccessorID").to_owned());
+        Ok(Some(Self { datacenter, default_secret, dns_token }))
     }
+
+    fn configured(documents: &[Document]) -> Self {
+        let text = |name| configuration::text(documents, name).map(|(text, _)| text);
+        let secret = text("acl.tokens.default").or_else(|| text("acl_token"));
+        Self {
+            datacenter: text("datacenter").unwrap_or("dc1").to_lowercase(),
+            default_secret: secret.filter(|_| effects::has_access_control(documents)).map(str::to_owned),
+            dns_token: None,
+        }
+    }
+}
+
+/// Returns Consul's settings for the certificates that Konsul needs, each with its key of konsul.toml.
+async fn certificate_keys(documents: &[Document], ports: &[Port]) -> anyhow::Result<Vec<(&'static str, &'static str)>> {
+    let mut keys = Vec::new();
+    if let Some(https) = ports.iter().find(|port| port.protocol == Protocol::Https) {
+        keys.extend([("cert_file", "https.cert_file"), ("key_file", "https.key_file")]);
+        let verifies = match effects::verifies_clients(documents) {
+            Some(verifies) => verifies,
+            None => tls::needs_certificate(https.at(Target::Owner)).await.context("connect to Consul by HTTPS")?,
+        };
+        keys.extend(verifies.then_some(CLIENT_CA));
+    }
+    if is_on(documents, "enable_agent_tls_for_checks") {
+        keys.extend([("cert_file", "agent.check_cert_file"), ("key_file", "agent.check_key_file")]);
+        keys.push(("ca_file", "agent.check_ca_file"));
+    }
+    Ok(keys)
 }
 
 fn only_agent() -> anyhow::Result<Process> {
@@ -150,9 +194,6 @@ async fn service(process: &Process) -> anyhow::Result<Service> {
     let unit = process.unit().ok_or_else(|| {
         unmet("Consul does not run as a service of systemd on this host; /usr/share/doc/konsul/daemon/docs/from-consul.md describes this case")
     })?;
-    if let Some(why) = surroundings::shared_unit(process).await? {
-        return Err(unmet(format!("{unit}: {why}")));
-    }
     let mut service = Service {
         is_enabled: system::systemctl(&["is-enabled", &unit]).await.is_ok(),
         unit,
@@ -162,6 +203,9 @@ async fn service(process: &Process) -> anyhow::Result<Service> {
         data_dir: PathBuf::new(),
     };
     let documents = service.configuration();
+    if let Some(Document { origin, settings: Err(error) }) = documents.iter().find(|it| it.settings.is_err()) {
+        return Err(unmet(format!("read {origin}: {error}")));
+    }
     let (data_dir, _) = configuration::text(&documents, "data_dir").ok_or_else(|| unmet("Consul has no data_dir"))?;
     service.data_dir = service.working_dir.join(data_dir);
     Ok(service)
@@ -190,10 +234,10 @@ fn identity(documents: &[Document], working_dir: &Path) -> Option<Identity> {
 }
 
 /// Returns the address of this agent. Only root and its own user can find it.
-pub(crate) fn find_api(process: &Process, documents: &[Document]) -> Option<Server> {
+pub(crate) fn find_api(process: &Process, documents: &[Document]) -> Option<(Server, SocketAddr)> {
     let api = api(&ports(documents, &process.listeners().ok()?))?;
     tls::only_to_own_host(identity(documents, &process.dir.join("cwd")));
-    Some(api.server(Target::Owner))
+    Some((api.server(Target::Owner), api.at(Target::Owner)))
 }
 
 /// Returns the address on which a server listens for the others, and the one that they connect to.
@@ -216,41 +260,26 @@ impl SetupDraft<'_> {
         self.files.push(File { path: path.into(), content: content.into(), readers });
     }
 
-    /// Names the ports that Konsul cannot have as Consul has them.
-    fn check_ports(&mut self, ports: &mut Vec<Port>) {
-        let has = |ports: &[Port], protocol| ports.iter().any(|port| port.protocol == protocol);
-        if has(ports, Protocol::Https) && of_tls(self.documents, "cert_file").is_none() {
-            ports.retain(|port| port.protocol != Protocol::Https);
-            self.losses.push("HTTPS: its certificate is not in a file, so Konsul does not open the port".to_owned());
+    /// Adds konsul.toml and the files that it names. konsuld checks it with the original files, because no copy exists yet.
+    async fn configure(
+        &mut self,
+        mut config: Config,
+        certificates: &[(&str, &str)],
+        default_secret: Option<String>,
+    ) -> anyhow::Result<()> {
+        let mut checked = config.clone();
+        for (name, key) in certificates {
+            let Some((path, origin)) = of_tls(self.documents, name) else { continue };
+            let path = self.working_dir.join(path);
+            checked.set(key, path.display().to_string(), origin);
+            config.set(key, self.readable(&path, name)?.display().to_string(), &format!("{name} in {origin}"));
         }
-        if !has(ports, Protocol::Http) {
-            let address = Protocol::Http.konsul_aside();
-            self.losses.push(format!("ports.http = -1: Konsul accepts plain HTTP at {address}"));
+        self.findings.extend(validation::refusal(checked, self.documents).await?);
+        if let Some(secret) = default_secret {
+            config.set("http.default_token_file", DEFAULT_TOKEN, RUNNING);
+            self.add(DEFAULT_TOKEN, secret, Readers::Konsul);
         }
-    }
-
-    fn certificates(&mut self, config: &mut Config, has_https: bool) -> anyhow::Result<()> {
-        let documents = self.documents;
-        let is_on = |found: Option<(&str, &str)>| found.is_some_and(|(value, _)| value == "true");
-        let mut keys = Vec::new();
-        if has_https {
-            keys.extend([("cert_file", "https.cert_file"), ("key_file", "https.key_file")]);
-            if is_on(of_tls(documents, "verify_incoming")) || is_on(of_tls(documents, "verify_incoming_https")) {
-                // Without it, Konsul would accept clients that Consul refuses.
-                of_tls(documents, "ca_file")
-                    .ok_or_else(|| unmet("Konsul needs the CA of clients in one file: set ca_file"))?;
-                keys.push(("ca_file", "https.client_ca_file"));
-            }
-        }
-        if is_on(configuration::text(documents, "enable_agent_tls_for_checks")) {
-            keys.extend([("cert_file", "agent.check_cert_file"), ("key_file", "agent.check_key_file")]);
-            keys.push(("ca_file", "agent.check_ca_file"));
-        }
-        for (name, key) in keys {
-            let Some((path, origin)) = of_tls(documents, name) else { continue };
-            let path = self.readable(&self.working_dir.join(path), name)?;
-            config.set(key, path.display().to_string(), &format!("{name} in {origin}"));
-        }
+        self.add(CONFIG, config.text(), Readers::All);
         Ok(())
     }
 
@@ -261,10 +290,18 @@ impl SetupDraft<'_> {
             let test = Command::new("setpriv").args(ids).args(["--init-groups", "test", "-r"]).arg(path).output();
             test.map(|test| test.status.success()).context("run setpriv")
         };
-        let konsul = User::from_name("konsul").ok().flatten().context("the user konsul does not exist")?;
+        let Some(konsul) = User::from_name("konsul").context("look up the user konsul")? else {
+            let why = "the user konsul, who has to read it, does not exist; install the package";
+            self.findings.push(Verdict::NotExamined.on(path.display().to_string(), why));
+            return Ok(path.to_owned());
+        };
         // The sandbox of the service hides these directories.
         let is_hidden = ["/home", "/root", "/tmp", "/var/tmp"].iter().any(|dir| path.starts_with(dir));
         if !is_hidden && may_read((konsul.uid.as_raw(), konsul.gid.as_raw()))? {
+            if path.parent().is_some_and(|dir| dir.to_string_lossy().contains("consul")) {
+                self.findings
+                    .push(Verdict::UntilFinish.on(path.display().to_string(), "Konsul reads it in Consul's directory"));
+            }
             return Ok(path.to_owned());
         }
         // The user of Consul may be able to change its configuration, and must not gain a file by that.
@@ -274,12 +311,13 @@ impl SetupDraft<'_> {
         let copy = PathBuf::from(format!("/etc/konsul/tls/consul-{}.pem", name.trim_end_matches("_file")));
         self.add(&copy, file::read_regular(path).with_context(|| format!("read {}", path.display()))?, Readers::Konsul);
         let [path, shown] = [path, &copy].map(Path::display);
-        self.losses.push(format!("renewals of {path}: the user konsul cannot read it, and uses the copy {shown}"));
+        let why = format!("the user konsul cannot read it, and uses the copy {shown}");
+        self.findings.push(Verdict::StaysBehind(LossKind::Renewals).on(format!("renewals of {path}"), why));
         Ok(copy)
     }
 
     /// Adds the settings of a unit for each watch, whose handler runs as the user of Consul. Returns the names of the units.
-    fn watches(&mut self, http: SocketAddr, variables: &Variables) -> Vec<String> {
+    fn watches(&mut self, api: Port, identity: Option<&Identity>, variables: &Variables) -> Vec<String> {
         let (uid, gid) = self.owner;
         let mut units = Vec::new();
         for watch in configuration::values(self.documents, "watches").into_iter().flat_map(|(it, _)| it.objects()) {
@@ -291,8 +329,13 @@ impl SetupDraft<'_> {
                 arguments.push(path);
             }
             let token = hcl::scalar(watch, "token").unwrap_or_default();
-            let own = format!("KONSUL_HTTP_ADDR=http://{http}\nKONSUL_HTTP_TOKEN={token}\n");
-            let environment = surroundings::environment_file(variables) + &own;
+            let mut variables = variables.clone();
+            variables.insert("KONSUL_HTTP_ADDR".to_owned(), api.server(Target::Owner).to_string());
+            variables.insert("KONSUL_HTTP_TOKEN".to_owned(), token.to_owned());
+            if api.protocol == Protocol::Https {
+                use_https(&mut variables, &mut arguments, identity);
+            }
+            let environment = surroundings::environment_file(&variables);
             self.add(format!("/etc/konsul/watch-{name}.conf"), environment, Readers::Root);
             let words = ["/usr/bin/konsulctl", "watch"].into_iter().chain(arguments.iter().map(String::as_str));
             let line = system::command_line(words);
@@ -304,4 +347,16 @@ impl SetupDraft<'_> {
         }
         units
     }
+}
+
+/// Lets a watch use HTTPS on its own host, whose certificate need not have the local address. Its handler still verifies servers.
+fn use_https(variables: &mut Variables, arguments: &mut Vec<String>, identity: Option<&Identity>) {
+    if let Some(Identity { cert, key }) = identity {
+        variables.insert("KONSUL_CLIENT_CERT".to_owned(), cert.display().to_string());
+        variables.insert("KONSUL_CLIENT_KEY".to_owned(), key.display().to_string());
+    }
+    let before = variables.insert(VERIFY_VARIABLE.to_owned(), "false".to_owned());
+    let restored = before.map_or_else(|| format!("--unset={VERIFY_VARIABLE}"), |it| format!("{VERIFY_VARIABLE}={it}"));
+    let handler = arguments.iter().take_while(|word| *word != "--").count() + 1;
+    arguments.splice(handler..handler, ["/usr/bin/env".to_owned(), restored]);
 }

@@ -1,12 +1,14 @@
 //! What Consul's unit adds to its configuration: variables for its child processes, and other units that depend on it.
 
 use super::system;
-use crate::cmd::{
-    migrate::consul::{
-        configuration::{self, Document},
+use crate::cmd::migrate::{
+    consul::{
+        configuration::Document,
+        effects,
+        finding::{Finding, Verdict},
         process::Process,
     },
-    transfer::{Forecast, Item},
+    loss::LossKind,
 };
 use anyhow::Context as _;
 use std::{collections::BTreeMap, fs, time::Duration};
@@ -16,6 +18,8 @@ const USUAL: &str = "_ HOME INVOCATION_ID JOURNAL_STREAM LANG LANGUAGE LOGNAME M
                      TERM USER CACHE_DIRECTORY CONFIGURATION_DIRECTORY CREDENTIALS_DIRECTORY LOGS_DIRECTORY \
                      RUNTIME_DIRECTORY STATE_DIRECTORY PIDFILE DAEMON_ARGS";
 const USUAL_PREFIXES: [&str; 5] = ["LC_", "LISTEN_", "MEMORY_PRESSURE_", "SYSTEMD_", "WATCHDOG_"];
+/// These only tune the runtime of Consul.
+const OF_GO: [&str; 3] = ["GOGC", "GOMAXPROCS", "GOMEMLIMIT"];
 const USUAL_PATH: [&str; 7] =
     ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin", "/snap/bin"];
 
@@ -48,7 +52,7 @@ pub(super) fn environment_file(variables: &Variables) -> String {
 }
 
 /// Returns the reason if the unit must not be stopped, because it runs more than Consul.
-pub(super) async fn shared_unit(process: &Process) -> anyhow::Result<Option<String>> {
+async fn shared_unit(process: &Process) -> anyhow::Result<Option<String>> {
     let before = process.other_programs()?;
     if before.is_empty() {
         return Ok(None);
@@ -60,27 +64,33 @@ pub(super) async fn shared_unit(process: &Process) -> anyhow::Result<Option<Stri
     Ok((!names.is_empty()).then(|| format!("it also runs {}, {step}", names.join(", "))))
 }
 
-/// Returns the verdicts. An agent outside of systemd has none.
-pub(crate) async fn forecast(process: &Process, documents: &[Document]) -> anyhow::Result<Vec<Forecast>> {
-    let Some(unit) = process.unit() else { return Ok(Vec::new()) };
-    let is_on = |name| configuration::text(documents, name).is_some_and(|(value, _)| value == "true");
-    let has_scripts = is_on("enable_script_checks") || is_on("enable_local_script_checks");
-    let verdict = |name: String| {
+pub(super) async fn forecast(process: &Process, unit: &str, documents: &[Document]) -> anyhow::Result<Vec<Finding>> {
+    let has_scripts = effects::runs_scripts(documents);
+    let finding = |name: String| {
         let what = format!("the variable {name} of {unit}");
-        if has_scripts {
-            Item::stays_behind(what, "watches get it, but script checks do not")
+        if has_scripts && !OF_GO.contains(&name.as_str()) {
+            Verdict::StaysBehind(LossKind::Checks).on(what, "watches get it, but script checks do not")
         } else {
-            Item::comes_along(what, "for watches")
+            Verdict::ComesAlong.on(what, "for watches")
         }
     };
-    let mut items: Vec<Forecast> = variables(process)?.into_keys().map(verdict).collect();
-    items.extend(shared_unit(process).await?.map(|why| Item::stays_behind(&unit, why)));
-    for (property, setting) in [("BoundBy", "BindsTo"), ("RequisiteOf", "Requisite")] {
-        let others = system::run("systemctl", &["show", "--value", "--property", property, &unit]).await?;
-        let why = "that unit cannot run without Consul; use Wants=konsul.service";
-        items.extend(others.split_whitespace().map(|it| Item::stays_behind(format!("{setting}={unit} of {it}"), why)));
+    let mut found: Vec<Finding> = variables(process)?.into_keys().map(finding).collect();
+    found.extend(shared_unit(process).await?.map(|why| Verdict::Stops.on(unit, why)));
+    let bound = "that unit cannot run without Consul; use Wants=konsul.service";
+    for (property, setting, verdict, detail) in [
+        ("BoundBy", "BindsTo", Verdict::StaysBehind(LossKind::Units), bound),
+        ("RequisiteOf", "Requisite", Verdict::StaysBehind(LossKind::Units), bound),
+        (
+            "RequiredBy",
+            "Requires",
+            Verdict::UntilFinish,
+            "that unit keeps running, but starts only while Consul's exists",
+        ),
+    ] {
+        let others = system::run("systemctl", &["show", "--value", "--property", property, unit]).await?;
+        found.extend(others.split_whitespace().map(|it| verdict.on(format!("{setting}={unit} of {it}"), detail)));
     }
-    Ok(items)
+    Ok(found)
 }
 
 #[cfg(test)]
