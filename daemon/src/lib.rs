@@ -28,6 +28,7 @@ pub mod open_files;
 mod prepared_query;
 mod problems;
 pub mod shutdown;
+mod standby;
 pub mod upstream;
 
 // The lower floors are a crate of their own.

@@ -24,6 +24,7 @@ const FLOORS: [&[&str]; 13] = [
         "jwt",
         "memory_limit",
         "shutdown",
+        "standby",
         "systemd",
         "telemetry",
         "text_file",

@@ -11,6 +11,7 @@ use crate::acl::Access;
 use crate::clock::rate::{Rate, RateConfig};
 use crate::metrics::{DnsMetrics, DnsResult};
 use crate::raft::{Consensus, ReadError, ReadPermit};
+use crate::standby;
 use crate::telemetry::chain;
 use hickory_proto::op::{Query, ResponseCode};
 use ipnet::IpNet;
@@ -88,8 +89,14 @@ impl Admission {
             message::write_ask_again(out, &request);
             return None;
         }
+        let is_on_standby = !standby::admits_query(query);
+        if is_on_standby && client == Client::Tcp {
+            // This closes the connection. It may be left from the relay, and its client reaches Consul with the next one.
+            self.count(&request, DnsResult::Refused);
+            return None;
+        }
         // Decided here, so that an agent needs no server for these names.
-        if self.recursor.as_ref().is_some_and(|recursor| recursor.is_foreign(&request.question)) {
+        if is_on_standby || self.recursor.as_ref().is_some_and(|recursor| recursor.is_foreign(&request.question)) {
             self.count(&request, DnsResult::Refused);
             let reply = Reply::of_others(ResponseCode::Refused);
             message::write(out, &request, &reply, &mut [], Transport::Tcp, &mut rand::rng());
@@ -100,7 +107,7 @@ impl Admission {
 
     /// Returns the rest of the work if this reply needs a recursor. Every reply passes here before it is sent.
     pub(super) fn unfinished(&self, query: &[u8], reply: &mut [u8], client: IpAddr) -> Option<Unfinished> {
-        self.recursor.as_ref()?.unfinished(query, reply, client)
+        self.recursor.as_ref().filter(|_| standby::admits_query(query))?.unfinished(query, reply, client)
     }
 
     /// Returns whether the network of this address may receive another complete reply. The limit protects victims: an attacker can

@@ -8,6 +8,7 @@ mod client;
 mod port;
 mod recording;
 mod server;
+mod standby;
 
 use hickory_proto::op::{Message, ResponseCode};
 use recording::{Over, differences, line, many, query, registrations};

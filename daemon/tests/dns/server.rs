@@ -6,6 +6,7 @@ use crate::recording::{Over, query};
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ const REPLY_MAX: Duration = Duration::from_secs(10);
 /// A running node, killed when dropped.
 pub(crate) struct Server {
     process: Child,
-    http: Address,
+    pub(crate) http: Address,
     pub(crate) dns: SocketAddr,
     _data: tempfile::TempDir,
 }
@@ -26,7 +27,12 @@ pub(crate) struct Server {
 impl Server {
     /// Starts a cluster of one node with these settings.
     pub(crate) fn start(settings: &[&str]) -> Server {
-        let server = Server::start_until("/health/ready", settings);
+        Server::start_with(settings, &[])
+    }
+
+    /// Starts it with these environment variables.
+    pub(crate) fn start_with(settings: &[&str], variables: &[(&str, &Path)]) -> Server {
+        let server = Server::start_until("/health/ready", settings, variables);
         let zone = query("consul", "SOA", None);
         // The last four bits of the flags are the response code.
         server.wait_until("answers from its state", || ask(server.dns, &zone, Over::Udp)[3] & 0xf == 0);
@@ -43,10 +49,10 @@ impl Server {
 
     /// Starts a node that waits for a command to form or join a cluster.
     pub(crate) fn start_without_cluster() -> Server {
-        Server::start_until("/health/live", &["cluster.form=init", "peer.listen=127.0.0.1:0"])
+        Server::start_until("/health/live", &["cluster.form=init", "peer.listen=127.0.0.1:0"], &[])
     }
 
-    fn start_until(probe: &str, settings: &[&str]) -> Server {
+    fn start_until(probe: &str, settings: &[&str], variables: &[(&str, &Path)]) -> Server {
         let data = tempfile::tempdir().unwrap();
         let [http, dns] = [own_address(), own_address()];
         let mut command = Command::new(env!("CARGO_BIN_EXE_konsuld"));
@@ -56,7 +62,7 @@ impl Server {
         for setting in settings.iter().chain(&small).chain(&[listen.as_str()]) {
             command.args(["--set", setting]);
         }
-        let process = command.stdout(Stdio::null()).spawn().unwrap();
+        let process = command.envs(variables.iter().copied()).stdout(Stdio::null()).spawn().unwrap();
         let server = Server { process, http: Address(http), dns, _data: data };
         server.wait_until(probe, || client::get(server.http, probe).is_ok_and(|answer| answer.status == 200));
         server

@@ -151,7 +151,7 @@ fn too_often(host: &Host, client: &Client, wait: Duration) -> Response<Body> {
 
 /// Returns the response, and the index of its route in the table.
 async fn route(node: NodeState<'_>, client: &Client, parts: &Parts, body: Upload) -> (Option<usize>, Response<Body>) {
-    if let Err(error) = standby::check(client).and_then(|()| origin::check(&node, client, parts)) {
+    if let Err(error) = standby::check(client, &parts.headers).and_then(|()| origin::check(&node, client, parts)) {
         return (None, error.respond(false));
     }
     let Some(decoded) = path::unescape(parts.uri.path().as_bytes(), false) else {

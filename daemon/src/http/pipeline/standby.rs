@@ -1,23 +1,17 @@
 //! Refuses clients while Consul is in charge of this host.
-//!
-//! During a move, this node has a copy of Consul's keys and tokens, but not the tokens' latest state, and perhaps not Consul's demand for
-//! client certificates. `konsulctl migrate` names a file in the drop-in that moves the node to its side ports, and creates that file only
-//! while clients are meant to use Konsul.
 
 use crate::http::protocol::client::Client;
 use crate::http::protocol::error::ApiError;
-use std::path::PathBuf;
-use std::sync::LazyLock;
+use crate::standby::admits_request;
+use hyper::header::{HeaderMap, HeaderValue};
 
-/// Not a key of the configuration, because an earlier version has to start with the same drop-in.
-static SERVING_FILE: LazyLock<Option<PathBuf>> =
-    LazyLock::new(|| std::env::var_os("KONSULD_STANDBY_UNLESS").map(PathBuf::from));
+/// Lets the comparison of `konsulctl migrate` through. It grants no permission.
+const SECRET_HEADER: &str = "x-konsul-comparison";
 
-/// Runs for each request, so that a connection from an earlier step of the move gains nothing.
-pub(super) fn check(client: &Client) -> Result<(), ApiError> {
-    let Some(file) = &*SERVING_FILE else { return Ok(()) };
+pub(super) fn check(client: &Client, headers: &HeaderMap) -> Result<(), ApiError> {
+    let secret = || headers.get(SECRET_HEADER).map(HeaderValue::as_bytes);
     match client {
-        Client::Remote(_) | Client::Encrypted(..) if !file.exists() => Err(ApiError::forbidden(
+        Client::Remote(_) | Client::Encrypted(..) if !admits_request(secret) => Err(ApiError::forbidden(
             "Konsul serves no clients while Consul is in charge; see `sudo konsulctl migrate status`".to_owned(),
         )),
         // An agent has checked its own clients.
