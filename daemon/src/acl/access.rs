@@ -5,7 +5,7 @@ use super::issuers::Issuers;
 use super::refusals::{Missing, Refusal, Refusals};
 use crate::clock::Clock;
 use konsul_api::sync::lock;
-use konsul_state::{AclMode, Holder, Index, Rights, StateError, View};
+use konsul_state::{ANONYMOUS, AclMode, Holder, Index, Rights, StateError, View};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,6 +13,8 @@ use std::sync::{Arc, Mutex};
 
 /// Number of clients whose compiled rights are cached. When it is reached, the cache is emptied; frequent clients soon fill it again.
 const HOLDERS_MAX: usize = 10_000;
+/// The role in which `konsulctl migrate` stores the permissions of Consul's tokens for DNS.
+const DNS_ROLE: &str = "dns-as-in-consul";
 
 /// The identity that a request is made with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -21,6 +23,8 @@ pub enum Principal {
     Administrator,
     /// A client that presents no token.
     Anybody,
+    /// A client of DNS. It has the permissions of the role for DNS, and without that role those of the anonymous token.
+    Dns,
     /// A client that presents a token; this is the SHA-256 of the token's secret.
     Bearer([u8; 32]),
 }
@@ -146,7 +150,11 @@ impl Access {
             }
         }
         let secret = if let Principal::Bearer(secret) = &who { Some(secret) } else { None };
-        let holder = view.acl_holder(secret, &self.0.datacenter)?.map(Arc::new);
+        let of_role = if who == Principal::Dns { view.acl_role_rights(DNS_ROLE, &self.0.datacenter)? } else { None };
+        let holder = match of_role {
+            Some(rights) => Some(Arc::new(Holder { accessor: ANONYMOUS, rights, expires_ms: 0 })),
+            None => view.acl_holder(secret, &self.0.datacenter)?.map(Arc::new),
+        };
         let mut known = known();
         if known.index < index || known.holders.len() >= HOLDERS_MAX {
             *known = Known { index, holders: HashMap::new() };

@@ -126,7 +126,7 @@ impl Resolver {
 
     /// Returns what clients may see. Over DNS they never have a token.
     pub(super) fn guard(&self, view: &View) -> Result<Guard, ReadError> {
-        self.access.guard(Caller::of(Principal::Anybody), view).map_err(|error| match error {
+        self.access.guard(Caller::of(Principal::Dns), view).map_err(|error| match error {
             AccessError::State(source) => ReadError::State { source },
             // Clients without a token always have the anonymous one.
             AccessError::Unknown => ReadError::Stopping,

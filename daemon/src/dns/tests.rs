@@ -18,8 +18,8 @@ use crate::mangled::survive;
 use crate::storage::Scratch;
 use hickory_proto::op::{Message, ResponseCode};
 use konsul_state::{
-    ANONYMOUS, AclMode, AclPolicy, AclToken, AclWrite, CatalogWrite, Check, CheckStatus, Command, FormCluster, Index,
-    Node, Outcome, PreparedQuery, PreparedQueryWrite, Registration, Service, Times, VERSION_OF_SESSIONS, stamp,
+    ANONYMOUS, AclMode, AclPolicy, AclRole, AclToken, AclWrite, CatalogWrite, Check, CheckStatus, Command, FormCluster,
+    Index, Node, Outcome, PreparedQuery, PreparedQueryWrite, Registration, Service, Times, VERSION_OF_SESSIONS, stamp,
 };
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -128,7 +128,7 @@ impl Server {
         let view = self.scratch.store().view().unwrap();
         let (name, kind) = (request.question.name(), request.question.query_type());
         let access = Access::new("dc1", Clock::start());
-        let guard = access.guard(Caller::of(Principal::Anybody), &view).unwrap();
+        let guard = access.guard(Caller::of(Principal::Dns), &view).unwrap();
         let names = Mutex::new(CatalogNames::new(true));
         let reply = match self.zone.place(name) {
             NameCategory::Reverse(address) => {
@@ -262,6 +262,13 @@ fn names_are_visible_if_clients_without_a_token_may_read_them() {
     assert_eq!((found("db.service.consul", "A"), found("web.service.consul", "SRV")), (0, 1));
     assert_eq!((found("n1.node.consul", "A"), found("n2.node.consul", "A")), (1, 0));
     assert_eq!(server.answers("1.0.0.10.in-addr.arpa", "PTR"), ["1.0.0.10.in-addr.arpa. 0 PTR n1.node.dc1.consul."]);
+
+    // The role for DNS replaces the anonymous token.
+    let rules = r#"node "n1" { policy = "read" } service "db" { policy = "read" }"#;
+    server.apply(&Command::Acl(AclWrite::Policy(AclPolicy { id: [8; 16], name: "db", rules, ..AclPolicy::default() })));
+    let role = AclRole { name: "dns-as-in-consul", policies: vec![[8; 16]], ..AclRole::default() };
+    server.apply(&Command::Acl(AclWrite::Role(role)));
+    assert_eq!((found("db.service.consul", "A"), found("web.service.consul", "SRV")), (1, 0));
 }
 
 #[test]

@@ -51,7 +51,7 @@ pub(crate) mod name {
     pub(crate) const REVOKED: HeaderName = HeaderName::from_static("x-konsul-revoked");
     /// Identifies what a host without a server knows of the cluster.
     pub(crate) const CONTACTS: HeaderName = HeaderName::from_static("x-konsul-contacts");
-    /// Identifies the rights of clients without a token, on which DNS replies depend.
+    /// Identifies the permissions on which DNS replies depend.
     pub(crate) const DNS_RIGHTS: HeaderName = HeaderName::from_static("x-konsul-dns-rights");
     /// The name of the datacenter, for a host without a server.
     pub(crate) const DATACENTER: HeaderName = HeaderName::from_static("x-konsul-datacenter");

@@ -145,3 +145,35 @@ fn programs_log_in_with_the_signed_tokens_of_an_issuer() {
     assert_eq!(ask(guarded.node(), &other.secret_id, "GET /v1/acl/token/self", "").status, 403);
     assert_eq!(guarded.rule("GET /v1/acl/binding-rules", &Value::Null), json!([]));
 }
+
+#[test]
+fn a_login_gets_policies_and_an_imported_login_can_log_out() {
+    let guarded = Guarded::of(Cluster::start(1));
+    let status = |line: &str, body: Value| ask(guarded.node(), &guarded.root, line, &body.to_string()).status;
+    let issuer = Issuer::start();
+    let config = json!({ "JWKSURL": format!("http://{}/keys", issuer.at), "BoundAudiences": ["konsul"],
+        "ClaimMappings": { "job": "job" } });
+    guarded.rule("PUT /v1/acl/auth-method", &json!({ "Name": "nomad", "Type": "jwt", "Config": config }));
+    for (name, expected) in [("builtin/global-read-only", 200), ("jobs/web", 200), ("/a", 500), ("a/b/c", 500)] {
+        assert_eq!(status("PUT /v1/acl/policy", json!({ "Name": name })), expected, "{name}");
+    }
+    assert_eq!(status("PUT /v1/acl/role", json!({ "Name": "jobs/web" })), 500);
+    let id = "00000000-0000-0000-0000-000000000002";
+    assert_eq!(status(&format!("DELETE /v1/acl/policy/{id}"), Value::Null), 500);
+    assert_eq!(guarded.rule("GET /v1/acl/policy/name/builtin/global-read-only", &Value::Null)["ID"], id);
+
+    let rule = |kind, name| json!({ "AuthMethod": "nomad", "BindType": kind, "BindName": name });
+    let login = |job| guarded.login(0, &issuer.sign(&json!({ "job": job })));
+    assert_eq!(status("PUT /v1/acl/binding-rule", rule("role", "policy:web")), 500);
+    let stored = guarded.rule("PUT /v1/acl/binding-rule", &rule("policy", "${value.job}"));
+    assert_eq!([&stored["BindType"], &stored["BindName"]], ["policy", "${value.job}"]);
+    assert_eq!([login("web").status, login("jobs/web").status], [403, 500]);
+    guarded.rule("PUT /v1/acl/binding-rule", &rule("policy", "jobs/${value.job}"));
+    assert_eq!(done(&login("web"))["Policies"][0]["Name"], "jobs/web");
+
+    for (query, method, expected) in [("?imported", "nomad", 200), ("?imported", "other", 403), ("", "nomad", 403)] {
+        let token = guarded.rule(&format!("PUT /v1/acl/token{query}"), &json!({ "AuthMethod": method }));
+        let logout = ask(guarded.node(), token["SecretID"].as_str().unwrap(), "POST /v1/acl/logout", "");
+        assert_eq!(logout.status, expected, "{query} {method}");
+    }
+}

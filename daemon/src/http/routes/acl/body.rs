@@ -40,6 +40,12 @@ pub(super) struct TokenBody {
     expires: Option<u64>,
 }
 
+/// The auth method of a token from another cluster.
+#[derive(Debug, Default)]
+pub(super) struct ImportedLogin {
+    pub(super) method: String,
+}
+
 /// The body of a request for the first token. It may be missing.
 #[derive(Debug, Default)]
 pub(super) struct BootstrapBody {
@@ -69,6 +75,15 @@ impl Object<'_> for TokenBody {
         list.member_as::<String, _>("ExpirationTime", expires, time, "Instead: its end, in RFC 3339.");
         list.ignored::<()>(&["CreateTime", "AuthMethod", "Legacy"]);
         in_responses(list);
+    }
+}
+
+impl Object<'_> for ImportedLogin {
+    const NAME: &'static str = "ACLToken";
+    const IGNORES_UNKNOWN: bool = true;
+
+    fn members(&mut self, list: &mut Members<'_>) {
+        list.member("AuthMethod", &mut self.method, "The auth method of the login.");
     }
 }
 
@@ -108,7 +123,7 @@ impl Object<'_> for RoleBody {
 impl Body {
     fn named(&mut self, list: &mut Members<'_>) {
         list.member("ID", &mut self.id, "The id of the object that is updated.");
-        list.member("Name", &mut self.name, "A unique name: letters, digits, - and _.");
+        list.member("Name", &mut self.name, "A unique name: letters, digits, - and _. A policy may have one slash.");
         list.member("Description", &mut self.description, "A description for operators.");
         list.require(&["Name"]);
     }

@@ -140,8 +140,10 @@ const MODE: Param =
     Param::new("mode", "`watch` or `on`: also switch access control on, in one step. For administrators of a node.");
 const TOKEN: Param = Param::new("token", "The accessor of the token, not its secret.");
 const EXPANDED: Param = Param::new("expanded", "Also return the roles and policies of the token, with their rules.");
-const SECRET_OF_ANOTHER: Param =
-    Param::new(token::IMPORTED, "The token comes from another cluster, so its secret need not be a UUID.");
+const SECRET_OF_ANOTHER: Param = Param::new(
+    token::IMPORTED,
+    "The token comes from another cluster, so its secret need not be a UUID, and it keeps its auth method.",
+);
 const RIGHT: Param = Param::new("right", "A kind of rule and an access level, as in `key:read`.");
 const NAME: Param = Param::new("name", "The key, service, node, … that the permission is for.");
 const POLICY: Param = Param::new("policy", "The id of the policy.");

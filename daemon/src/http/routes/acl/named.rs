@@ -11,6 +11,8 @@ use uuid::Uuid;
 
 /// The prefix of a path that ends with a name instead of an id.
 const BY_NAME: &[u8] = b"name/";
+/// The id of Consul's policy `builtin/global-read-only`, which a cluster has after an import.
+pub(super) const READ_ONLY: [u8; 16] = 2_u128.to_be_bytes();
 
 /// A policy or a role, as clients read it.
 pub(super) trait Named: Serialize + Sized + 'static {
@@ -25,6 +27,15 @@ pub(super) trait Named: Serialize + Sized + 'static {
     /// Parses the body of a request.
     const WANTED: fn(&[u8]) -> Result<Wanted, ApiError>;
     const DELETION: fn([u8; 16]) -> AclWrite<'static>;
+
+    fn check_name(name: &str) -> Result<(), ApiError> {
+        check_name(Self::TITLE, name)
+    }
+
+    /// Returns the id for a new one with this name.
+    fn new_id(_view: &View, _name: &str) -> Result<[u8; 16], StateError> {
+        Ok(Uuid::new_v4().into_bytes())
+    }
 
     fn name_of(view: &View, id: [u8; 16]) -> Result<Option<String>, StateError>;
 
@@ -59,7 +70,8 @@ pub(super) async fn create<N: Named>(context: &Context, request: &ApiRequest<'_>
         let (title, word) = (N::TITLE, N::WORD);
         return Err(ApiError::refused(format!("Cannot specify the {title} ID when creating a new {word}")));
     }
-    put::<N>(context, request, &wanted, Uuid::new_v4().into_bytes(), true).await
+    let id = N::new_id(&current(context).await?, &wanted.name)?;
+    put::<N>(context, request, &wanted, id, true).await
 }
 
 pub(super) async fn update<N: Named>(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
@@ -82,7 +94,7 @@ async fn put<N: Named>(
     is_new: bool,
 ) -> ApiResult {
     let title = N::TITLE;
-    check_name(title, &wanted.name)?;
+    N::check_name(&wanted.name)?;
     // A role has none.
     check_rules(&wanted.rules)?;
     let write = {
@@ -115,7 +127,10 @@ fn check_rules(rules: &str) -> Result<(), ApiError> {
 /// Deletes a policy or a role. Also returns true if it does not exist, as Consul does.
 pub(super) async fn delete<N: Named>(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let (view, id) = (current(context).await?, id_in_path(request.rest)?);
-    let name = N::name_of(&view, id)?.unwrap_or_else(|| id_text(id));
+    let name = match N::name_of(&view, id)? {
+        Some(name) if id == READ_ONLY => return Err(ApiError::refused(format!("the policy {name} cannot be deleted"))),
+        name => name.unwrap_or_else(|| id_text(id)),
+    };
     drop(view);
     let what = format!("{} {name} deleted", N::WORD);
     change(context, request, &N::DELETION(id), what, |_| Ok(true)).await?;

@@ -1,12 +1,13 @@
 //! Policies: named sets of rules.
 
 use super::body::{Body as Wanted, PolicyBody};
-use super::named::Named;
-use super::{hash, id_text};
+use super::named::{Named, READ_ONLY};
+use super::{check_name, hash, id_text};
 use crate::go_format::object;
 use crate::http::protocol::error::ApiError;
 use konsul_api::acl::Policy;
 use konsul_state::{AclPolicy, AclWrite, Index, MANAGEMENT, MANAGEMENT_NAME, MANAGEMENT_RULES, Row, StateError, View};
+use uuid::Uuid;
 
 fn shown(row: &Row<AclPolicy<'_>>) -> Policy {
     let AclPolicy { id, name, description, rules, datacenters } = &row.value;
@@ -41,6 +42,17 @@ impl Named for Policy {
     const ABSENT: fn() -> ApiError = || ApiError::UnknownToken;
     const WANTED: fn(&[u8]) -> Result<Wanted, ApiError> = |text| Ok(object::read::<PolicyBody>(text)?.0);
     const DELETION: fn([u8; 16]) -> AclWrite<'static> = AclWrite::DeletePolicy;
+
+    /// Also accepts one slash after the first character.
+    fn check_name(name: &str) -> Result<(), ApiError> {
+        check_name(Self::TITLE, &name.replacen('/', "-", usize::from(!name.starts_with('/'))))
+    }
+
+    /// Clients link to the read-only policy by its well-known id.
+    fn new_id(view: &View, name: &str) -> Result<[u8; 16], StateError> {
+        let is_read_only = name == "builtin/global-read-only" && view.acl_policy(&READ_ONLY)?.is_none();
+        Ok(if is_read_only { READ_ONLY } else { Uuid::new_v4().into_bytes() })
+    }
 
     fn name_of(view: &View, id: [u8; 16]) -> Result<Option<String>, StateError> {
         let stored = || Ok(view.acl_policy(&id)?.map(|row| row.value.name.to_owned()));

@@ -1,10 +1,11 @@
 //! Access tokens. The state stores the hash of a secret, so the secret is normally returned once, when the token is created.
 
-use super::body::{Body as Wanted, Expiry};
+use super::body::{Body as Wanted, Expiry, ImportedLogin};
 use super::linked;
 use super::named::Named as _;
 use super::{ListFilter, answered, change, current, hash, id_in_path, id_text, listed, mode, requested, text};
 use crate::cluster::identity::{AuthorityError, SecretSealer};
+use crate::go_format::object;
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -154,7 +155,7 @@ pub(crate) async fn with_description(context: &Context, description: &str) -> Re
 }
 
 /// Returns a sealed copy of the secret for clients that may manage tokens, or nothing on a node that could not open it.
-async fn sealed(context: &Context, secret: &str, accessor: [u8; 16]) -> Result<Vec<u8>, ApiError> {
+pub(super) async fn sealed(context: &Context, secret: &str, accessor: [u8; 16]) -> Result<Vec<u8>, ApiError> {
     let Some(authority) = &context.cluster.certificates.authority else { return Ok(Vec::new()) };
     match SecretSealer::of(authority).seal(secret.as_bytes(), &purpose(accessor)).await {
         Err(AuthorityError::None | AuthorityError::NoSealingKey { .. }) => Ok(Vec::new()),
@@ -204,11 +205,18 @@ fn uncached(mut response: Response<Body>) -> Response<Body> {
 }
 
 pub(super) async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
-    let wanted = Wanted::token(&text(context, body).await?)?;
-    make(context, request, &wanted).await
+    let text = text(context, body).await?;
+    let wanted = Wanted::token(&text)?;
+    let ImportedLogin { mut method } =
+        if request.query.has(IMPORTED) { object::read(&text)? } else { ImportedLogin::default() };
+    // The client of a method that could not be imported keeps its token, but cannot log out.
+    if !method.is_empty() && current(context).await?.acl_method(&method)?.is_none() {
+        method.clear();
+    }
+    make(context, request, &wanted, method).await
 }
 
-async fn make(context: &Context, request: &ApiRequest<'_>, wanted: &Wanted) -> ApiResult {
+async fn make(context: &Context, request: &ApiRequest<'_>, wanted: &Wanted, method: String) -> ApiResult {
     let uuid = |text: &str, what: &str| match text {
         "" => Ok(Uuid::new_v4()),
         text => {
@@ -230,7 +238,7 @@ async fn make(context: &Context, request: &ApiRequest<'_>, wanted: &Wanted) -> A
         is_local: wanted.local,
         created_ms,
         expires_ms: expiration(wanted.expiry, created_ms)?,
-        method: String::new(),
+        method,
         create_index: 0,
     };
     if find(&current(context).await?, accessor.into_bytes())?.is_some() {
@@ -294,7 +302,7 @@ async fn clone(context: &Context, request: &ApiRequest<'_>, accessor: &[u8], bod
         expiry: (before.expires_ms != 0).then_some(Expiry::At(before.expires_ms)),
         ..Wanted::default()
     };
-    make(context, request, &wanted).await
+    make(context, request, &wanted, String::new()).await
 }
 
 async fn put(

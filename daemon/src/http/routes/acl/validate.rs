@@ -1,7 +1,7 @@
 //! Checks a policy or a role without storing it, so that a client finds all mistakes before its first write.
 
 use super::named::Named;
-use super::{check_name, linked, text};
+use super::{linked, text};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
@@ -10,7 +10,7 @@ use konsul_state::{AclPolicy, AclRole, Encode, MANAGEMENT_NAME, ROW_BYTES_MAX, R
 
 pub(super) async fn policy(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let wanted = Policy::WANTED(&text(context, body).await?)?;
-    check_name(Policy::TITLE, &wanted.name).map_err(invalid)?;
+    Policy::check_name(&wanted.name).map_err(invalid)?;
     if wanted.name == MANAGEMENT_NAME {
         return Err(ApiError::bad_request("the built-in policy cannot be changed"));
     }
@@ -24,7 +24,7 @@ pub(super) async fn policy(context: &Context, request: &ApiRequest<'_>, body: Up
 /// Returns the role as it was parsed. Its links are not resolved, because the client may be about to create their policies.
 pub(super) async fn role(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let wanted = Role::WANTED(&text(context, body).await?)?;
-    check_name(Role::TITLE, &wanted.name).map_err(invalid)?;
+    Role::check_name(&wanted.name).map_err(invalid)?;
     let identities = linked::identities(&wanted.services, &wanted.nodes).map_err(invalid)?;
     let policies = vec![[0; 16]; wanted.policies.len()];
     check_size(&AclRole { id: [0; 16], name: &wanted.name, description: &wanted.description, policies, identities })?;

@@ -276,8 +276,8 @@ fn contacts_of(context: &Context) -> Result<Contacts, ApiError> {
     let servers: Vec<String> = members.map(|member| member.peer.info.rpc).filter(|rpc| !rpc.is_empty()).collect();
     let view = context.cluster.consensus.state().view()?;
     let revoked = view.rights_taken()?;
-    let anonymous = context.cluster.access.guard(Caller::of(Principal::Anybody), &view)?.agent_rights();
-    let digest = rows_hash(&serde_json::to_vec(&anonymous).expect("rights are JSON"));
+    let of_dns = context.cluster.access.guard(Caller::of(Principal::Dns), &view)?.agent_rights();
+    let digest = rows_hash(&serde_json::to_vec(&of_dns).expect("rights are JSON"));
     let dns_rights = u64::from_le_bytes(std::array::from_fn(|at| digest[at]));
     Ok(Contacts {
         pin: text_value(&hex(&pin)),

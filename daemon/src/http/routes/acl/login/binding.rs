@@ -1,4 +1,4 @@
-//! `binding-rule`: the roles and identities that a client gets when it logs in.
+//! `binding-rule`: the policies, roles and identities that a client gets when it logs in.
 
 use super::method;
 use crate::go_format::object::{self, Members, Object};
@@ -12,8 +12,46 @@ use konsul_state::{AclBindTo, AclBinding, AclWrite, Row, View};
 use serde_json::Value;
 use uuid::Uuid;
 
-const KINDS: [(&str, AclBindTo); 3] =
-    [("service", AclBindTo::Service), ("role", AclBindTo::Role), ("node", AclBindTo::Node)];
+const KINDS: [(&str, BindType); 4] =
+    [("service", BindType::Service), ("role", BindType::Role), ("node", BindType::Node), ("policy", BindType::Policy)];
+/// A rule for a policy is stored as one for a role whose name has this prefix, so that it needs no new cluster version. No role has such a
+/// name. A node of 0.4.0 stores the rule, and refuses the logins that it selects.
+const POLICY_PREFIX: &str = "policy:";
+
+/// The kind of object that a binding rule grants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum BindType {
+    Service,
+    Role,
+    Node,
+    Policy,
+}
+
+impl BindType {
+    /// Returns the type and the bind name of a stored rule.
+    fn of<'r>(rule: &AclBinding<'r>) -> (Self, &'r str) {
+        match (rule.to, rule.name.strip_prefix(POLICY_PREFIX)) {
+            (AclBindTo::Role, Some(name)) => (Self::Policy, name),
+            (AclBindTo::Role, None) => (Self::Role, rule.name),
+            (AclBindTo::Service, _) => (Self::Service, rule.name),
+            (AclBindTo::Node, _) => (Self::Node, rule.name),
+        }
+    }
+
+    fn stored(self, name: &str) -> (AclBindTo, String) {
+        match self {
+            Self::Service => (AclBindTo::Service, name.to_owned()),
+            Self::Role => (AclBindTo::Role, name.to_owned()),
+            Self::Node => (AclBindTo::Node, name.to_owned()),
+            Self::Policy => (AclBindTo::Role, format!("{POLICY_PREFIX}{name}")),
+        }
+    }
+
+    /// Checks a name that was computed from `bind_name`. The slash of a policy has to be in the rule, and not in a claim.
+    fn accepts(self, bind_name: &str, computed: &str) -> bool {
+        is_name(&computed.replacen('/', "-", usize::from(self == Self::Policy && bind_name.contains('/'))))
+    }
+}
 
 impl Object<'_> for BindingRule {
     const NAME: &'static str = "ACLBindingRule";
@@ -33,7 +71,8 @@ impl Object<'_> for BindingRule {
 }
 
 fn shown(row: &Row<AclBinding<'_>>) -> BindingRule {
-    let AclBinding { id, description, method, selector, to, name } = row.value;
+    let AclBinding { id, description, method, selector, .. } = row.value;
+    let (to, name) = BindType::of(&row.value);
     let kind = KINDS.iter().find(|(_, kind)| *kind == to).map(|(word, _)| (*word).to_owned());
     BindingRule {
         id: id_text(id),
@@ -50,7 +89,7 @@ fn shown(row: &Row<AclBinding<'_>>) -> BindingRule {
 /// The result of one binding rule for a client that logs in.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Bound {
-    pub(super) to: AclBindTo,
+    pub(super) to: BindType,
     pub(super) name: String,
 }
 
@@ -60,13 +99,14 @@ pub(super) fn bound(view: &View, method: &str, identity: &Value) -> Result<Vec<B
     let mut budget = Budget::new(MATCHING_MAX);
     let mut all = Vec::new();
     for row in view.acl_bindings()?.iter().filter(|row| row.value.method == method) {
-        let AclBinding { selector, to, name, .. } = row.value;
+        let selector = row.value.selector;
+        let (to, bind_name) = BindType::of(&row.value);
         if !selector.is_empty() && !self::selector(selector)?.accepts(element.as_bytes(), &mut budget)? {
             continue;
         }
-        let parts = parts(name).map_err(|why| ApiError::refused(format!("cannot compute bind name: {why}")))?;
+        let parts = parts(bind_name).map_err(|why| ApiError::refused(format!("cannot compute bind name: {why}")))?;
         let name: String = parts.iter().map(|part| part.text(identity)).collect();
-        if !is_name(&name) {
+        if !to.accepts(bind_name, &name) {
             return Err(ApiError::refused(format!("computed bind name is invalid: {name:?}")));
         }
         all.push(Bound { to, name });
@@ -162,7 +202,7 @@ async fn put(
 ) -> ApiResult {
     let invalid = |why: String| ApiError::refused(format!("Invalid Binding Rule: {why}"));
     let kind = KINDS.iter().find(|(word, _)| *word == wanted.bind_type).map(|(_, kind)| *kind);
-    let to = kind.ok_or_else(|| invalid("BindType is service, role or node".to_owned()))?;
+    let to = kind.ok_or_else(|| invalid("BindType is service, role, node or policy".to_owned()))?;
     if !wanted.selector.is_empty() {
         selector(&wanted.selector)?;
     }
@@ -181,16 +221,17 @@ async fn put(
         }
     }
     let example: String = parts.iter().map(|part| if let Part::Text(text) = part { text } else { "x" }).collect();
-    if !is_name(&example) {
+    if !to.accepts(&wanted.bind_name, &example) {
         return Err(invalid(format!("BindName {:?} is not a valid name of a {}", wanted.bind_name, wanted.bind_type)));
     }
+    let (to, name) = to.stored(&wanted.bind_name);
     let row = AclBinding {
         id,
         description: &wanted.description,
         method: &wanted.auth_method,
         selector: &wanted.selector,
         to,
-        name: &wanted.bind_name,
+        name: &name,
     };
     let is_there = |view: &View| Ok(is_new || view.acl_binding(&id)?.is_some());
     let what = format!("binding rule {} {}", id_text(id), if is_new { "created" } else { "changed" });

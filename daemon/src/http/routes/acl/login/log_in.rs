@@ -1,6 +1,6 @@
 //! Login and logout.
 
-use super::binding::{self, Bound};
+use super::binding::{self, BindType, Bound};
 use super::method;
 use crate::acl::{LoginError, Method};
 use crate::cluster::audit::event;
@@ -10,12 +10,13 @@ use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::Upload;
 use crate::http::rights;
-use crate::http::routes::acl::token::{secret, shown};
+use crate::http::routes::acl::named::Named as _;
+use crate::http::routes::acl::token::{sealed, secret, shown};
 use crate::http::routes::acl::{current, text};
 use crate::telemetry::chain;
-use konsul_api::acl::{Login, Token};
+use konsul_api::acl::{Login, Policy, Token};
 use konsul_api::sync::lock;
-use konsul_state::{ANONYMOUS, AclBindTo, AclToken, AclWrite, Identities, NodeIdentity, ServiceIdentity, View};
+use konsul_state::{ANONYMOUS, AclToken, AclWrite, NodeIdentity, ServiceIdentity, View};
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
@@ -59,26 +60,27 @@ async fn enter(context: &Context, request: &ApiRequest<'_>, wanted: &Login) -> R
     })?;
     limit(context, &wanted.bearer_token)?;
     let identity = method.identity(&claims).map_err(|why| denied(&why))?;
+    let accessor = Uuid::new_v4();
+    let secret_id = Uuid::new_v4().to_string();
+    let sealed = sealed(context, &secret_id, accessor.into_bytes()).await?;
     let view = current(context).await?;
     let bound = binding::bound(&view, &wanted.auth_method, &identity)?;
-    let (roles, identities) = given(&view, &bound, request.datacenter)?;
-    if roles.is_empty() && identities == Identities::default() {
+    let granted = granted(&view, &bound, request.datacenter)?;
+    if granted == AclToken::default() {
         return Err(denied(&format!("no binding rule of {:?} matches this token", wanted.auth_method)));
     }
-    let (accessor, secret_id) = (Uuid::new_v4(), Uuid::new_v4().to_string());
     let created_ms = context.host.clock.wall().as_millis();
     let description = describe(wanted);
     let row = AclToken {
         accessor: accessor.into_bytes(),
         secret: rights::hash(secret_id.as_bytes()),
         description: &description,
-        roles,
-        identities,
+        sealed: &sealed,
         is_local: !is_global,
         created_ms,
         expires_ms: if ttl.is_zero() { 0 } else { created_ms.saturating_add(konsul_api::time::millis(ttl)) },
         method: &wanted.auth_method,
-        ..AclToken::default()
+        ..granted
     };
     let token = shown(&view, &row)?;
     drop(view);
@@ -126,23 +128,22 @@ fn describe(login: &Login) -> String {
     format!("token created via login{}", if login.meta.is_empty() { String::new() } else { format!(": {meta}") })
 }
 
-/// Returns the roles and identities that the binding rules grant. A role that does not exist yet grants nothing, as in Consul.
-fn given<'b>(
-    view: &View,
-    bound: &'b [Bound],
-    datacenter: &'b str,
-) -> Result<(Vec<[u8; 16]>, Identities<'b>), ApiError> {
-    let (mut roles, mut identities) = (Vec::new(), Identities::default());
+/// Returns a token with only what the binding rules grant. A role or policy that does not exist yet grants nothing, as in Consul.
+fn granted<'b>(view: &View, bound: &'b [Bound], datacenter: &'b str) -> Result<AclToken<'b>, ApiError> {
+    let mut token = AclToken::default();
     for Bound { to, name } in bound {
         match to {
-            AclBindTo::Role => roles.extend(view.acl_role_named(name)?),
-            AclBindTo::Service => identities.services.push(ServiceIdentity { name, datacenters: Vec::new() }),
-            AclBindTo::Node => identities.nodes.push(NodeIdentity { name, datacenter }),
+            BindType::Policy => token.policies.extend(Policy::id_of(view, name)?),
+            BindType::Role => token.roles.extend(view.acl_role_named(name)?),
+            BindType::Service => token.identities.services.push(ServiceIdentity { name, datacenters: Vec::new() }),
+            BindType::Node => token.identities.nodes.push(NodeIdentity { name, datacenter }),
         }
     }
-    roles.sort_unstable();
-    roles.dedup();
-    Ok((roles, identities))
+    for ids in [&mut token.policies, &mut token.roles] {
+        ids.sort_unstable();
+        ids.dedup();
+    }
+    Ok(token)
 }
 
 pub(super) async fn logout(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
