@@ -17,6 +17,12 @@ pub(crate) fn only(object: &Value, members: &[&str]) -> Value {
     Value::Object(members.iter().filter_map(|name| Some(((*name).to_owned(), object.get(name)?.clone()))).collect())
 }
 
+/// Returns the fields of an object that are not known, and have another value than the default.
+pub(crate) fn unknown_fields(object: &Value, is_known: impl Fn(&str) -> bool) -> Vec<&str> {
+    let set = object.as_object().into_iter().flatten().filter(|(_, it)| essence(it).is_some() && *it != "default");
+    set.map(|(name, _)| name.as_str()).filter(|name| !is_known(name)).collect()
+}
+
 /// Returns the value without its empty members, or `None` if nothing is left. Versions differ in which empty members they write.
 pub(crate) fn essence(value: &Value) -> Option<Value> {
     let is_empty = match value {

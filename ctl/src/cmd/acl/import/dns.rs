@@ -1,4 +1,4 @@
-//! Gives Konsul's DNS the permissions that DNS has in Consul. There, each agent may use a token for it. Here, it has the anonymous token.
+//! Gives Konsul's DNS the permissions that DNS has in Consul. There, each agent may use a token for it. Here, one role applies on all hosts.
 
 use super::inventory::Inventory;
 use crate::{
@@ -9,45 +9,43 @@ use crate::{
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The policy of the anonymous token with these permissions.
+/// The name of the policy with these permissions, and of its role, which the servers use for DNS.
 const POLICY: &str = "dns-as-in-consul";
 const KINDS: [&str; 4] = ["node", "node_prefix", "service", "service_prefix"];
 
 /// By host: the accessor of the token with which its agent answers DNS queries; `None`: the anonymous token.
 pub(crate) type DnsTokens = BTreeMap<String, Option<String>>;
 
-/// Adds the policy. Returns a loss unless all hosts had the same permissions.
+/// Adds the role, unless the anonymous token is equal to it. Returns a loss unless all hosts had the same permissions.
 pub(super) fn add(inventory: &mut Inventory, tokens: &DnsTokens) -> Option<String> {
     let of_anonymous = rules(inventory, ANONYMOUS);
     let of_host = |accessor: &Option<String>| rules(inventory, accessor.as_deref().unwrap_or(ANONYMOUS));
     let each: BTreeMap<&str, _> = tokens.iter().map(|(host, accessor)| (host.as_str(), of_host(accessor))).collect();
     let all: BTreeSet<String> = each.values().flatten().cloned().collect();
-    if !all.is_subset(&of_anonymous) {
+    if !each.is_empty() && all != of_anonymous {
         let rules: String = all.iter().map(String::as_str).collect();
         let about = "What DNS could read with the tokens of Consul's agents";
         inventory.policies.push(json!({ "Name": POLICY, "Description": about, "Rules": rules }));
-        change_links(inventory, |links| links.push(json!({ "Name": POLICY })));
+        inventory.roles.push(json!({ "Name": POLICY, "Description": about, "Policies": [{ "Name": POLICY }] }));
     }
     let others: Vec<&str> = each.iter().filter(|(_, own)| **own != all).map(|(host, _)| *host).collect();
     (!others.is_empty()).then(|| {
         format!(
-            "the permissions of DNS on {}: in Konsul, DNS and the anonymous token may read the hosts and services that \
-             DNS could read on any host",
+            "the permissions of DNS on {}: in Konsul, DNS may read the hosts and services that \
+             it could read on any host",
             others.join(", ")
         )
     })
 }
 
-/// Removes the policy, which Consul does not need.
+/// Removes the role and the policy, which Consul does not need.
 pub(super) fn remove(inventory: &mut Inventory) {
     inventory.policies.retain(|policy| text(policy, "Name") != POLICY);
-    change_links(inventory, |links| links.retain(|link| text(link, "Name") != POLICY));
-}
-
-fn change_links(inventory: &mut Inventory, change: impl FnOnce(&mut Vec<Value>)) {
+    inventory.roles.retain(|role| text(role, "Name") != POLICY);
+    // 0.4.0 gave the policy to the anonymous token.
     if let Some(anonymous) = inventory.tokens.iter_mut().find(|token| text(token, "AccessorID") == ANONYMOUS) {
         let mut links = elements(anonymous, "Policies").to_vec();
-        change(&mut links);
+        links.retain(|link| text(link, "Name") != POLICY);
         anonymous["Policies"] = links.into();
     }
 }
@@ -102,6 +100,18 @@ fn line(kind: &str, name: &str, level: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cmd::acl::import::templates::{TEMPLATED, Template, policy_name};
+
+    #[test]
+    fn dns_gets_the_permissions_of_a_templated_policy() {
+        let link = json!({ "TemplateName": "builtin/dns" });
+        let rules = line("node_prefix", "", "read");
+        let templates = [(policy_name(&link), Template::new(&link, &rules))].into();
+        let tokens = vec![json!({ "AccessorID": "t", TEMPLATED: [link] })];
+        let mut inventory = Inventory { tokens, templates, ..Inventory::default() }.expanded();
+        assert_eq!(add(&mut inventory, &[("n1".to_owned(), Some("t".to_owned()))].into()), None);
+        assert_eq!(inventory.policies[1]["Rules"], rules);
+    }
 
     #[test]
     fn dns_gets_only_the_reads_of_hosts_and_services_and_a_host_that_had_others_is_named() {
@@ -118,8 +128,11 @@ mod tests {
         assert_eq!(add(&mut changed, &tokens), None);
         let expected = "service \"Vault\" { policy = \"deny\" }\nservice_prefix \"\" { policy = \"read\" }\n";
         assert_eq!(changed.policies[1]["Rules"], expected);
-        assert_eq!(changed.tokens[0]["Policies"], json!([{ "Name": POLICY }]));
+        assert_eq!(changed.roles[1]["Policies"], json!([{ "Name": POLICY }]));
+        assert_eq!(changed.tokens, inventory().tokens, "HTTP clients without a token gain nothing");
+        changed.tokens[0]["Policies"] = json!([{ "Name": POLICY }]);
         remove(&mut changed);
+        assert_eq!(changed.roles, inventory().roles);
         assert_eq!((changed.policies.len(), &changed.tokens[0]["Policies"]), (1, &json!([])));
         tokens.insert("n2".to_owned(), None);
         assert!(add(&mut inventory(), &tokens).unwrap().starts_with("the permissions of DNS on n2:"));

@@ -3,6 +3,7 @@
 use super::{
     inventory::{Destination, Inventory, Settings},
     plan::{self, NAMED_KINDS, Noun, Object},
+    surplus::READ_ONLY_POLICY,
 };
 use crate::{
     client::{Client, ClientError},
@@ -25,26 +26,47 @@ pub(crate) async fn forecast(source: &Client) -> anyhow::Result<Vec<Forecast>> {
         Err(error) if error.downcast_ref().and_then(ClientError::status) == Some(401) => return Ok(Vec::new()),
         inventory => inventory?,
     };
-    verdicts(&inventory.expanded()).await
+    verdicts(&inventory.expanded(), CopiedBy::ThisVersion).await
 }
 
-/// Returns whether Konsul has this type of binding rule.
-pub(super) fn can_bind(rule: &Value) -> bool {
-    ["service", "role", "node"].contains(&text(rule, "BindType"))
+/// The version that has copied access control, which decides what came along.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CopiedBy {
+    /// 0.4.0, which refused slashes in names, rules for identities, and binding rules for policies and templates.
+    Earlier,
+    ThisVersion,
 }
 
-pub(super) async fn verdicts(inventory: &Inventory) -> anyhow::Result<Vec<Forecast>> {
+impl CopiedBy {
+    /// Each Consul with such objects has the read-only policy, which only this version copies, and which cannot be deleted.
+    pub(super) fn of(consul: &Inventory, konsul: &Inventory) -> Self {
+        let is_copied =
+            |it: &Value| konsul.policies.iter().any(|own| own["ID"] == it["ID"] || own["Name"] == it["Name"]);
+        let is_missing = consul.policies.iter().any(|policy| policy["ID"] == READ_ONLY_POLICY && !is_copied(policy));
+        if is_missing { Self::Earlier } else { Self::ThisVersion }
+    }
+
+    /// Returns whether Konsul has this type of binding rule.
+    pub(super) fn can_bind(self, rule: &Value) -> bool {
+        let kind = text(rule, "BindType");
+        ["service", "role", "node"].contains(&kind) || (kind == "policy" && self == Self::ThisVersion)
+    }
+}
+
+pub(super) async fn verdicts(inventory: &Inventory, version: CopiedBy) -> anyhow::Result<Vec<Forecast>> {
     let settings = Settings { is_consul: false, allows_by_default: false, ..inventory.settings.clone() };
     let plan = plan::plan(inventory, &Destination { settings, ..Destination::default() }, now_ms());
-    let items = plan::settle(plan.items, async |object: &Object| Ok(refusal(object))).await?;
+    let items = plan::settle(plan.items, async |object: &Object| Ok(refusal(object, version))).await?;
     let how = |_| "unchanged".to_owned();
     Ok(items.into_iter().map(|Item { what, verdict }| Item { what, verdict: verdict.map(how) }).collect())
 }
 
-fn refusal(object: &Object) -> Option<String> {
+fn refusal(object: &Object, version: CopiedBy) -> Option<String> {
     let body = &object.body;
     match object.noun {
-        Noun::Policy if text(body, "Name").contains('/') => Some("Konsul accepts no slash in a name".to_owned()),
+        Noun::Policy if version == CopiedBy::Earlier && text(body, "Name").contains('/') => {
+            Some("its name has a slash".to_owned())
+        }
         Noun::Policy => unknown_rule(text(body, "Rules")),
         Noun::Method => (body["Type"] != "jwt").then(|| "Konsul has only the type jwt; logins fail".to_owned()),
         Noun::Token if object.replaces.as_deref() == Some(ANONYMOUS) => {
@@ -52,7 +74,11 @@ fn refusal(object: &Object) -> Option<String> {
                 ["ServiceIdentities", "NodeIdentities"].iter().any(|of| !elements(body, of).is_empty());
             has_identities.then(|| "the anonymous token cannot have identities; use a policy".to_owned())
         }
-        Noun::Rule if !can_bind(body) => Some("Konsul binds only services, roles and nodes; use a role".to_owned()),
+        Noun::Rule if !version.can_bind(body) => Some(format!(
+            "Konsul cannot bind the {} {}; use a policy or a role",
+            text(body, "BindType"),
+            text(body, "BindName")
+        )),
         Noun::Token | Noun::Role | Noun::Rule => None,
     }
 }

@@ -1,6 +1,9 @@
 //! Reads everything about access control that an import needs from the two clusters. Changes nothing.
 
-use super::templates::{self, Templates};
+use super::{
+    mesh_rules,
+    templates::{self, Templates},
+};
 use crate::{
     client::{ApiRequest, Client},
     cmd::{
@@ -94,7 +97,8 @@ impl Inventory {
         let tokens = tokens(source).await?;
         let policies = each(&POLICY, source).await?;
         let roles = each(&ROLE, source).await?;
-        let holders: Vec<&Value> = tokens.iter().chain(&roles).collect();
+        let rules = RULE.all(source).await?;
+        let holders: Vec<&Value> = tokens.iter().chain(&roles).chain(&rules).collect();
         let mut templates = templates::read(&holders, source).await?;
         // A policy that already has the name may have other rules.
         templates.retain(|name, _| !policies.iter().any(|policy| text(policy, "Name") == name));
@@ -103,7 +107,7 @@ impl Inventory {
             roles,
             templates,
             methods: each(&METHOD, source).await?,
-            rules: RULE.all(source).await?,
+            rules,
             legacy: translations(&tokens, source).await?,
             default_token: None,
             tokens,
@@ -111,10 +115,28 @@ impl Inventory {
         })
     }
 
-    /// Replaces the templated policies by plain ones.
+    /// Reads only the lists of the objects.
+    pub(super) async fn listed(cluster: &Client) -> anyhow::Result<Self> {
+        Ok(Self {
+            policies: POLICY.all(cluster).await?,
+            roles: ROLE.all(cluster).await?,
+            tokens: TOKEN.all(cluster).await?,
+            methods: METHOD.all(cluster).await?,
+            rules: RULE.all(cluster).await?,
+            ..Self::default()
+        })
+    }
+
+    /// Replaces the templated policies by plain ones, and the rules for the service mesh by comments.
     pub(super) fn expanded(mut self) -> Self {
         self.policies.extend(self.templates.values().map(|template| template.policy.clone()));
         self.tokens.iter_mut().chain(&mut self.roles).for_each(|holder| templates::expand(holder, &self.templates));
+        self.rules = self.rules.iter().map(|rule| templates::plain_rule(rule, &self.templates)).collect();
+        for policy in &mut self.policies {
+            if let Some(rules) = mesh_rules::commented(text(policy, "Rules")) {
+                policy["Rules"] = rules.into();
+            }
+        }
         self
     }
 }
@@ -152,14 +174,15 @@ async fn tokens(source: &Client) -> anyhow::Result<Vec<Value>> {
     };
     let mut complete = Vec::new();
     for listed in TOKEN.all(source).await? {
-        complete.push(if listed["AccessorID"] == own["AccessorID"] {
-            own.clone()
-        } else if text(&listed, "AuthMethod").is_empty() {
-            source.get(TOKEN.path(&listed)).await?
-        } else {
-            // It is not imported, and its client may have logged out meanwhile.
-            listed
-        });
+        if listed["AccessorID"] == own["AccessorID"] {
+            complete.push(own.clone());
+            continue;
+        }
+        match source.get(TOKEN.path(&listed)).await {
+            // It has expired meanwhile, or its client has logged out.
+            Err(error) if matches!(error.status(), Some(403 | 404)) => {}
+            token => complete.push(token?),
+        }
     }
     Ok(complete)
 }

@@ -2,25 +2,22 @@
 
 use super::{
     dns::{self, DnsTokens},
-    forecast::{can_bind, verdicts},
     inventory::{Destination, Inventory, TOKEN},
-    plan::{self, Noun, Object},
+    plan::{self, Object},
     request::request,
-    write_back::WriteBack,
+    surplus::surplus,
+    write_back,
 };
 use crate::{
     client::{ApiRequest, Client},
     cmd::{
-        acl::{
-            ANONYMOUS,
-            object::{Kind, METHOD, POLICY, ROLE, RULE},
-        },
-        transfer::{self, Item, MANAGEMENT_POLICY, Report, Verdict},
+        acl::{ANONYMOUS, object::Kind},
+        transfer::{self, Item, Report},
     },
     context::Context,
     duration::now_ms,
     exit::unmet,
-    json::{essence, only, text},
+    json::{only, text},
 };
 use konsul_api::acl::{Mode, ModeAnswer, ModeRequest};
 use serde_json::Value;
@@ -49,7 +46,9 @@ impl Mirror {
         }
         enforce(source.settings.key_list, &konsul.client).await?;
         let of_dns = dns::add(&mut source, dns_tokens);
-        prune(&source, &BTreeSet::new(), &konsul.client).await?;
+        for it in surplus(&source, &Inventory::listed(&konsul.client).await?) {
+            delete(it.kind, it.object, &konsul.client).await?;
+        }
         let plan = plan::plan(&source, &Destination::read(&konsul.client).await?, now_ms());
         let left = self.write(plan.items, konsul).await?;
         // An earlier copy of such a token would keep permissions that it has lost.
@@ -64,17 +63,15 @@ impl Mirror {
 
     /// Copies Konsul's access control. Consul keeps the objects that could not come along. Returns what stays behind.
     pub(crate) async fn copy_to_consul(&mut self, konsul: &Client, consul: &Context) -> anyhow::Result<Vec<String>> {
-        let mut source = Box::pin(Inventory::read(konsul)).await?;
-        dns::remove(&mut source);
+        let source = Box::pin(Inventory::read(konsul)).await?;
         let originals = Box::pin(Inventory::read(&consul.client)).await?;
-        let items = verdicts(&originals.clone().expanded()).await?.into_iter();
-        let kept = items.filter(|item| matches!(item.verdict, Verdict::StaysBehind(_))).map(|item| item.what);
-        let kept = &kept.collect();
-        prune(&source, kept, &consul.client).await?;
-        let plan = plan::plan(&source, &Destination::read(&consul.client).await?, now_ms());
+        let changes = write_back::changes(&originals, source, now_ms()).await?;
+        for it in changes.deletions {
+            delete(it.kind, it.object, &consul.client).await?;
+        }
         // The comparison with Consul's objects also finds those that an earlier pass has written.
         self.written.clear();
-        self.write(WriteBack { consul: &originals, konsul: &source, kept }.reduce(plan.items), consul).await
+        self.write(changes.items, consul).await
     }
 
     async fn write(&mut self, items: Vec<Item<Object>>, to: &Context) -> anyhow::Result<Vec<String>> {
@@ -108,36 +105,6 @@ async fn enforce(key_list: bool, konsul: &Client) -> anyhow::Result<()> {
     if now.mode != Mode::On || now.key_list != key_list {
         let wanted = ModeRequest { mode: Mode::On, administration: None, key_list: Some(key_list) };
         konsul.json::<ModeAnswer>(&ApiRequest::put("/v1/acl/mode").json(&wanted)?).await?;
-    }
-    Ok(())
-}
-
-/// Deletes the objects that the source lacks, except for those in `kept`.
-async fn prune(source: &Inventory, kept: &BTreeSet<String>, to: &Client) -> anyhow::Result<()> {
-    let kinds = [
-        (&TOKEN, "AccessorID", &source.tokens),
-        (&METHOD, "Name", &source.methods),
-        (&ROLE, "Name", &source.roles),
-        (&POLICY, "Name", &source.policies),
-    ];
-    let legacy: Vec<String> = source.legacy.keys().map(|accessor| format!("legacy-{accessor}")).collect();
-    for (kind, member, wanted) in kinds {
-        let wanted = wanted.iter().map(|object| text(object, member));
-        let wanted: BTreeSet<&str> = wanted.chain(legacy.iter().map(String::as_str)).chain([ANONYMOUS]).collect();
-        for object in kind.all(to).await? {
-            let name = text(&object, member);
-            let is_kept = text(&object, "ID") == MANAGEMENT_POLICY || kept.contains(&format!("{} {name}", kind.word));
-            if !is_kept && !wanted.contains(name) {
-                delete(kind, &object, to).await?;
-            }
-        }
-    }
-    let meaning = |rule: &Value| essence(&only(rule, Noun::Rule.members()));
-    for rule in RULE.all(to).await? {
-        let is_kept = !can_bind(&rule) || kept.contains(&format!("method {}", text(&rule, "AuthMethod")));
-        if !is_kept && !source.rules.iter().any(|wanted| meaning(wanted) == meaning(&rule)) {
-            delete(&RULE, &rule, to).await?;
-        }
     }
     Ok(())
 }

@@ -3,9 +3,11 @@
 mod dns;
 mod forecast;
 mod inventory;
+mod mesh_rules;
 mod mirror;
 mod plan;
 mod request;
+mod surplus;
 mod templates;
 mod write_back;
 

@@ -2,13 +2,16 @@
 //!
 //! A token is imported with all of its rules or not at all, because a missing rule may be one that denies.
 
-use super::inventory::{Destination, Inventory, Settings};
+use super::{
+    inventory::{Destination, Inventory, Settings},
+    templates::{LINK_FIELDS, TEMPLATED},
+};
 use crate::{
     cmd::{
         acl::{ANONYMOUS, ANONYMOUS_POLICY},
         transfer::{Item, MANAGEMENT_POLICY, Verdict},
     },
-    json::{elements, essence, only, text},
+    json::{elements, essence, only, text, unknown_fields},
 };
 use konsul_api::time::parse_rfc3339;
 use serde_json::{Value, json};
@@ -18,7 +21,15 @@ const HIDDEN: &str = "<hidden>";
 /// Members that describe the stored row, and the rules of a legacy token, which become a policy.
 const BOOKKEEPING: [&str; 7] = ["ID", "Hash", "CreateIndex", "ModifyIndex", "CreateTime", "Legacy", "Rules"];
 /// The members of a token that cannot be changed after its creation.
-const CREDENTIALS: [&str; 3] = ["AccessorID", "SecretID", "ExpirationTime"];
+const CREDENTIALS: [&str; 4] = ["AccessorID", "SecretID", "ExpirationTime", "AuthMethod"];
+/// The lists by which tokens and roles have permissions, with the fields of their elements.
+const GRANT_FIELDS: [(&str, &[&str]); 5] = [
+    ("Policies", &["ID", "Name"]),
+    ("Roles", &["ID", "Name"]),
+    ("ServiceIdentities", &["ServiceName", "Datacenters"]),
+    ("NodeIdentities", &["NodeName", "Datacenter"]),
+    (TEMPLATED, &LINK_FIELDS),
+];
 /// The kinds of rules that have names. In a legacy token, each such name is a prefix.
 pub(super) const NAMED_KINDS: [&str; 7] = ["agent", "event", "key", "node", "query", "service", "session"];
 const LEGACY_UNNAMED: [&str; 2] = ["keyring", "operator"];
@@ -46,9 +57,25 @@ impl Noun {
             Self::Role => &["Name", "Description", "Policies", "ServiceIdentities", "NodeIdentities"],
             Self::Token => &["Description", "Policies", "Roles", "ServiceIdentities", "NodeIdentities", "Local"],
             Self::Method => &["Name", "Type", "DisplayName", "Description", "MaxTokenTTL", "TokenLocality", "Config"],
-            Self::Rule => &["Description", "AuthMethod", "Selector", "BindType", "BindName"],
+            Self::Rule => &["Description", "AuthMethod", "Selector", "BindType", "BindName", "BindVars"],
         }
     }
+}
+
+/// Returns the name of an object in verdicts.
+pub(super) fn item_name(noun: Noun, object: &Value) -> String {
+    match noun {
+        Noun::Policy => format!("policy {}", text(object, "Name")),
+        Noun::Role => format!("role {}", text(object, "Name")),
+        Noun::Token => format!("token {}", text(object, "AccessorID")),
+        Noun::Method => format!("method {}", text(object, "Name")),
+        Noun::Rule => format!("binding rule of {}", text(object, "AuthMethod")),
+    }
+}
+
+/// Identifies a binding rule in both clusters, each of which assigns its own ids.
+pub(super) fn rule_meaning(rule: &Value) -> String {
+    json!(essence(&only(rule, Noun::Rule.members()))).to_string()
 }
 
 /// An object in the form in which it is written.
@@ -78,7 +105,7 @@ struct Planner<'p> {
 pub(super) fn plan(source: &Inventory, destination: &Destination, now_ms: u64) -> Plan {
     let mut planner = Planner { source, destination, plan: Plan::default() };
     for policy in &source.policies {
-        let what = format!("policy {}", text(policy, "Name"));
+        let what = item_name(Noun::Policy, policy);
         if text(policy, "ID") == MANAGEMENT_POLICY {
             planner.add(what, Verdict::NotNeeded("every cluster has it".to_owned()));
         } else {
@@ -86,13 +113,13 @@ pub(super) fn plan(source: &Inventory, destination: &Destination, now_ms: u64) -
         }
     }
     for role in &source.roles {
-        planner.copy(format!("role {}", text(role, "Name")), role, planner.object(Noun::Role, role));
-    }
-    for token in &source.tokens {
-        planner.token(token, now_ms);
+        planner.copy(item_name(Noun::Role, role), role, planner.object(Noun::Role, role));
     }
     for method in &source.methods {
         planner.method(method);
+    }
+    for token in &source.tokens {
+        planner.token(token, now_ms);
     }
     for rule in &source.rules {
         planner.rule(rule);
@@ -132,11 +159,16 @@ impl Planner<'_> {
 
     /// Adds an object that comes along, and names those of its members that this version does not know.
     fn copy(&mut self, what: String, original: &Value, object: Object) {
-        for (member, value) in original.as_object().into_iter().flatten() {
-            let is_default = essence(value).is_none() || value == "default";
-            if !object.noun.knows(member) && !is_default {
-                self.plan.items.push(Item::stays_behind(format!("{member} of {what}"), "Konsul does not support it"));
+        for (list, known) in GRANT_FIELDS {
+            let mut unknown =
+                elements(original, list).iter().flat_map(|it| unknown_fields(it, |name| known.contains(&name)));
+            if let Some(field) = unknown.next() {
+                let why = format!("Konsul does not support {field} in {list}, which may limit the permissions");
+                return self.add(what, Verdict::StaysBehind(why));
             }
+        }
+        for field in unknown_fields(original, |name| object.noun.knows(name)) {
+            self.plan.items.push(Item::stays_behind(format!("{field} of {what}"), "Konsul does not support it"));
         }
         self.add(what, Verdict::ComesAlong(object));
     }
@@ -196,14 +228,10 @@ impl Planner<'_> {
 
     fn token(&mut self, token: &Value, now_ms: u64) {
         let accessor = text(token, "AccessorID");
-        let what = format!("token {accessor}");
+        let what = item_name(Noun::Token, token);
         let is_known = accessor == ANONYMOUS || self.destination.token(accessor).is_some();
         if parse_rfc3339(text(token, "ExpirationTime")).is_some_and(|end_ms| end_ms <= now_ms) {
             return self.add(what, Verdict::NotNeeded("it has expired".to_owned()));
-        }
-        if !text(token, "AuthMethod").is_empty() {
-            let why = "it was created by a login; its client has to log in again";
-            return self.add(what, Verdict::StaysBehind(why.to_owned()));
         }
         if !is_known && text(token, "SecretID") == HIDDEN {
             let why = "the other cluster does not reveal its secret; give its client a new token";
@@ -226,7 +254,25 @@ impl Planner<'_> {
                 object.body[member] = token[member].clone();
             }
         }
+        self.detach_login(token, &mut object.body);
         self.copy(what, token, object);
+    }
+
+    /// Consul accepts an auth method only from a login. So a login that it does not have becomes a plain token with the same expiry.
+    fn detach_login(&mut self, token: &Value, body: &mut Value) {
+        let method = text(token, "AuthMethod");
+        let has_login =
+            || self.destination.token(text(token, "AccessorID")).is_some_and(|it| it["AuthMethod"] == method);
+        if method.is_empty() || !self.destination.settings.is_consul || has_login() {
+            return;
+        }
+        body["AuthMethod"] = "".into();
+        let what = format!("logout from {method}");
+        if !self.plan.items.iter().any(|item| item.what == what) {
+            let why =
+                "logins that began in Konsul become plain tokens in Consul; they work until they expire or are deleted";
+            self.plan.items.push(Item::stays_behind(what, why));
+        }
     }
 
     /// Keeps the policies that the destination has given to clients without a token. DNS depends on them, while in Consul it usually has
@@ -244,26 +290,29 @@ impl Planner<'_> {
         anonymous["Policies"] = links.into();
     }
 
-    /// Adds an auth method. A login skips a role that does not exist, so the method needs all that its rules can bind.
+    /// Adds an auth method. A login skips a role or policy that does not exist, so the method needs all that its rules can bind.
     fn method(&mut self, method: &Value) {
         let name = text(method, "Name");
         let mut object = self.object(Noun::Method, method);
-        let binds_role = |rule: &&Value| text(rule, "AuthMethod") == name && text(rule, "BindType") == "role";
-        for rule in self.source.rules.iter().filter(binds_role) {
+        for rule in self.source.rules.iter().filter(|rule| text(rule, "AuthMethod") == name) {
+            let (noun, all) = match text(rule, "BindType") {
+                "role" => (Noun::Role, &self.source.roles),
+                "policy" => (Noun::Policy, &self.source.policies),
+                _identity => continue,
+            };
             let bound = text(rule, "BindName");
             let can_match =
-                |role: &&str| bound.split_once("${").map_or(*role == bound, |(start, _)| role.starts_with(start));
-            let roles = self.source.roles.iter().map(|role| text(role, "Name")).filter(can_match);
-            object.needs.extend(roles.map(|role| format!("role {role}")));
+                |name: &str| bound.split_once("${").map_or(name == bound, |(start, _)| name.starts_with(start));
+            object.needs.extend(all.iter().filter(|it| can_match(text(it, "Name"))).map(|it| item_name(noun, it)));
         }
-        self.copy(format!("method {name}"), method, object);
+        self.copy(item_name(Noun::Method, method), method, object);
     }
 
     fn rule(&mut self, rule: &Value) {
         let method = text(rule, "AuthMethod");
-        let what = format!("binding rule of {method}");
+        let what = item_name(Noun::Rule, rule);
         let mut object = self.object(Noun::Rule, rule);
-        let is_same = |own: &Value| essence(&only(own, Noun::Rule.members())) == essence(&object.body);
+        let is_same = |own: &Value| rule_meaning(own) == rule_meaning(rule);
         if self.destination.rules.iter().any(is_same) {
             return self.add(what, Verdict::NotNeeded("this cluster already has it".to_owned()));
         }
@@ -393,28 +442,35 @@ mod tests {
     fn a_token_without_a_secret_or_a_future_is_not_written_and_an_unknown_member_is_named() {
         let tokens = vec![
             json!({ "AccessorID": "expired", "ExpirationTime": "2020-01-01T00:00:00.123456789Z" }),
-            json!({ "AccessorID": "login", "AuthMethod": "ci" }),
+            json!({ "AccessorID": "login", "AuthMethod": "ci", "SecretID": "s", "ExpirationTime": "2030-01-01T00:00:00Z" }),
             json!({ "AccessorID": "hidden", "SecretID": HIDDEN }),
             json!({ "AccessorID": "known", "SecretID": HIDDEN, "Namespace": "default", "TemplatedPolicies": [{}] }),
+            json!({ "AccessorID": "limited", "NodeIdentities": [{ "NodeName": "n1", "Novel": 1 }] }),
         ];
         let source = Inventory { settings: consul("dc1"), tokens, ..Inventory::default() };
         let here = Destination { tokens: vec![json!({ "AccessorID": "known" })], ..konsul() };
         let plan = plan(&source, &here, 1_700_000_000_000);
         assert_eq!(plan.items[0].verdict, Verdict::NotNeeded("it has expired".to_owned()));
-        assert_eq!(left(&plan), ["token login", "token hidden", "TemplatedPolicies of token known"]);
+        assert_eq!(left(&plan), ["token hidden", "TemplatedPolicies of token known", "token limited"]);
+        assert_eq!(object(&plan, "token login").body, source.tokens[1]);
         assert_eq!(object(&plan, "token known").replaces.as_deref(), Some("known"));
     }
 
     #[test]
-    fn an_auth_method_needs_each_role_that_a_login_can_get() {
+    fn an_auth_method_needs_each_role_and_policy_that_a_login_can_get() {
         let rule = |name: &str| json!({ "AuthMethod": "ci", "BindType": "role", "BindName": name });
         let source = Inventory {
             roles: ["base", "based", "team-a"].map(|name| json!({ "Name": name })).into(),
             methods: vec![json!({ "Name": "ci" })],
-            rules: vec![rule("base"), rule("team-${value.team}")],
+            rules: vec![
+                rule("base"),
+                rule("team-${value.team}"),
+                json!({ "AuthMethod": "ci", "BindType": "policy", "BindName": "a/b" }),
+            ],
+            policies: vec![json!({ "Name": "a/b" })],
             ..Inventory::default()
         };
-        assert_eq!(object(&plan(&source, &konsul(), 0), "method ci").needs, ["role base", "role team-a"]);
+        assert_eq!(object(&plan(&source, &konsul(), 0), "method ci").needs, ["role base", "role team-a", "policy a/b"]);
     }
 
     #[test]

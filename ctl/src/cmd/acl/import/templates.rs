@@ -3,13 +3,15 @@
 use crate::{
     checksum::short_hash,
     client::{ApiRequest, Client},
-    json::{elements, essence, text},
+    json::{elements, essence, text, unknown_fields},
 };
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 /// The member of tokens and roles.
 pub(super) const TEMPLATED: &str = "TemplatedPolicies";
+pub(super) const LINK_FIELDS: [&str; 4] = ["TemplateID", "TemplateName", "TemplateVariables", "Datacenters"];
+const BIND_TYPE: &str = "templated-policy";
 
 /// One use of a template, with its variables and datacenters.
 #[derive(Debug, Clone)]
@@ -30,23 +32,63 @@ pub(super) fn policy_name(link: &Value) -> String {
 impl Template {
     pub(super) fn new(link: &Value, rules: &str) -> Self {
         let name = policy_name(link);
-        let about = format!("Template {} {}", text(link, "TemplateName"), text(&link["TemplateVariables"], "Name"));
+        let about = format!("Template {} {}", text(link, "TemplateName"), subject(&link["TemplateVariables"]));
         let policy = json!({ "ID": name, "Name": name, "Description": about.trim_end(), "Rules": rules,
             "Datacenters": elements(link, "Datacenters") });
         Self { link: link.clone(), policy }
     }
 }
 
-/// Renders the templates of these tokens and roles. One that Consul does not render is missing, and the plan names its holders.
+/// Returns the only variable of Consul's templates. Its servers write the field in lower case, and its documents do not.
+fn subject(variables: &Value) -> &str {
+    variables["name"].as_str().unwrap_or_else(|| text(variables, "Name"))
+}
+
+/// Returns the type of binding rule whose identity has the same rules as the template of this rule.
+fn identity(rule: &Value) -> Option<&str> {
+    let name = text(rule, "BindName").strip_prefix("builtin/")?;
+    (rule["BindType"] == BIND_TYPE && ["service", "node"].contains(&name)).then_some(name)
+}
+
+/// Returns the template of a binding rule, if it needs a policy and is the same for all logins.
+fn link_of_rule(rule: &Value) -> Option<Value> {
+    (rule["BindType"] == BIND_TYPE && identity(rule).is_none() && !rule["BindVars"].to_string().contains("${"))
+        .then(|| json!({ "TemplateName": rule["BindName"], "TemplateVariables": rule["BindVars"] }))
+}
+
+/// Returns a binding rule that grants the same without a template, or the rule itself if there is none.
+pub(super) fn plain_rule(rule: &Value, templates: &Templates) -> Value {
+    let policy = link_of_rule(rule).map(|link| policy_name(&link)).filter(|name| templates.contains_key(name));
+    match (identity(rule), policy) {
+        (Some(kind), _) => rebound(rule, kind, subject(&rule["BindVars"]), &Value::Null),
+        (None, Some(name)) => rebound(rule, "policy", &name, &Value::Null),
+        (None, None) => rule.clone(),
+    }
+}
+
+/// Returns a binding rule that grants this template in place of its policy.
+pub(super) fn templated_rule(rule: &Value, Template { link, .. }: &Template) -> Value {
+    rebound(rule, BIND_TYPE, text(link, "TemplateName"), &link["TemplateVariables"])
+}
+
+fn rebound(rule: &Value, kind: &str, name: &str, variables: &Value) -> Value {
+    let mut rule = rule.clone();
+    rule["BindType"] = kind.into();
+    rule["BindName"] = name.into();
+    rule["BindVars"] = variables.clone();
+    essence(&rule).unwrap_or_default()
+}
+
+/// Renders the templates of these tokens, roles and binding rules. The plan names the holders of one that Consul does not render.
 pub(super) async fn read(holders: &[&Value], source: &Client) -> anyhow::Result<Templates> {
-    let links: BTreeMap<String, &Value> =
-        holders.iter().flat_map(|holder| elements(holder, TEMPLATED)).map(|link| (policy_name(link), link)).collect();
+    let links = holders.iter().flat_map(|it| elements(it, TEMPLATED).iter().cloned().chain(link_of_rule(it)));
+    let links: BTreeMap<String, Value> = links.map(|link| (policy_name(&link), link)).collect();
     let mut templates = Templates::new();
-    for (name, link) in links {
+    for (name, link) in &links {
         let variables = essence(&link["TemplateVariables"]).unwrap_or_else(|| json!({}));
         let request = ApiRequest::post(format!("/v1/acl/templated-policy/preview/{}", text(link, "TemplateName")));
         match source.json::<Value>(&request.json(&variables)?).await {
-            Ok(policy) => _ = templates.insert(name, Template::new(link, text(&policy, "Rules"))),
+            Ok(policy) => _ = templates.insert(name.clone(), Template::new(link, text(&policy, "Rules"))),
             Err(error) if matches!(error.status(), Some(400 | 404)) => {}
             Err(error) => return Err(error.into()),
         }
@@ -56,8 +98,11 @@ pub(super) async fn read(holders: &[&Value], source: &Client) -> anyhow::Result<
 
 /// Replaces the templates of a token or a role by links to their policies.
 pub(super) fn expand(holder: &mut Value, templates: &Templates) {
-    let (known, others): (Vec<_>, Vec<_>) =
-        elements(holder, TEMPLATED).iter().cloned().partition(|link| templates.contains_key(&policy_name(link)));
+    let is_known = |link: &Value| {
+        templates.contains_key(&policy_name(link))
+            && unknown_fields(link, |name| LINK_FIELDS.contains(&name)).is_empty()
+    };
+    let (known, others): (Vec<_>, Vec<_>) = elements(holder, TEMPLATED).iter().cloned().partition(is_known);
     if !known.is_empty() {
         let links = known.iter().map(policy_name).map(|name| json!({ "ID": name, "Name": name }));
         holder["Policies"] = elements(holder, "Policies").iter().cloned().chain(links).collect();
