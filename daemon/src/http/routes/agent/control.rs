@@ -1,7 +1,7 @@
 //! Requests about this node and its cluster: the members, reload, leave, join, force-leave, and setting tokens, as far as they apply to this
 //! node.
 
-use super::{encoded, marked};
+use super::{consul_files, encoded, marked};
 use crate::http::context::ApiRequest;
 use crate::http::filter::{Budget, Filter, MATCHING_MAX, MEMBER};
 use crate::http::protocol::error::{ApiError, ApiResult};
@@ -12,8 +12,9 @@ use konsul_api::agent::AgentMember;
 
 /// Reloads the configuration, like SIGHUP. Invalid settings are returned as an error; the valid ones take effect.
 pub(super) async fn reload(context: AgentContext<'_>) -> ApiResult {
-    context.agent.request_reload().await.map_err(ApiError::refused)?;
-    Ok(nothing())
+    let mut mistakes = consul_files::convert().await;
+    mistakes.extend(context.agent.request_reload().await.err());
+    if mistakes.is_empty() { Ok(nothing()) } else { Err(ApiError::refused(mistakes.join("\n"))) }
 }
 
 /// Removes this node from its cluster and stops it. Fails if the other members need the node.

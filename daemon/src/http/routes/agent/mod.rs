@@ -1,6 +1,7 @@
 //! `/v1/agent/*`: the services and checks of this host, and the other requests that a Consul agent accepts.
 
 pub(crate) mod change;
+mod consul_files;
 mod control;
 mod health;
 mod host;

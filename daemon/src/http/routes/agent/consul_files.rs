@@ -1,0 +1,30 @@
+//! Includes the service files of Consul in a reload, until the move from Consul is finished.
+//!
+//! The daemon may not read these files. `konsul-migrate.service` converts them for each connection to its socket, and responds with
+//! a JSON list of their mistakes.
+
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+
+const SOCKET: &str = "/run/konsul/migrate.sock";
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Requests the conversion, and returns the mistakes.
+pub(super) async fn convert() -> Vec<String> {
+    let exchange = async {
+        let mut response = Vec::new();
+        UnixStream::connect(SOCKET).await?.read_to_end(&mut response).await?;
+        io::Result::Ok(serde_json::from_slice(&response)?)
+    };
+    match timeout(RESPONSE_TIMEOUT, exchange).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        Ok(mistakes) => mistakes,
+        // No move runs on this host, or it concerns the daemon of another user.
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Vec::new(),
+        Err(error) => {
+            vec![format!("the files of Consul were not read: {error}; see `systemctl status konsul-migrate`")]
+        }
+    }
+}
