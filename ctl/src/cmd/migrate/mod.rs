@@ -3,9 +3,12 @@
 //! `prepare` leaves a service on each host, which runs the `protocol`. `switch` and `back` only request an attempt in the cluster's
 //! `record`, and watch it. The protocol acts through the traits of `seam`, which `host`, `cluster` and `copy` implement.
 
+mod cancel;
 mod cluster;
 mod consul;
 mod copy;
+mod finish;
+mod follow;
 mod host;
 mod loss;
 mod plan;
@@ -18,9 +21,7 @@ mod status;
 
 pub(crate) use host::is_konsul_aside;
 
-use crate::{context::Context, exit::Exit, journal};
-use cluster::LiveCluster;
-use host::{Installation, LiveHost};
+use crate::{context::Context, exit::Exit};
 
 /// `konsulctl migrate …`.
 #[derive(Debug, clap::Subcommand)]
@@ -36,26 +37,38 @@ pub(crate) enum Migrate {
     Switch(request::Switch),
     /// Give Consul the data and its ports again, on all hosts
     Back(request::Back),
+    /// End the move for good, on all hosts, so that Consul can be removed
+    Finish(finish::Finish),
+    /// Give up the move on this host, and delete Konsul's copy of the data
+    Cancel(cancel::Cancel),
+    /// Read the service files of Consul again; after the switch, the unit of Consul runs this command
+    #[command(after_help = "Examples:\n  sudo konsulctl migrate reload")]
+    Reload,
     /// Carry out the switch and the way back on this host; konsul-migrate.service runs this command
-    #[command(after_help = "Examples:\n  systemctl status konsul-migrate")]
-    Follow,
+    Follow(follow::Follow),
 }
 
 pub(crate) async fn run(migrate: &Migrate, context: &Context) -> anyhow::Result<Exit> {
     // The environment of an operator usually names Consul.
     let konsul = &Context::new(host::konsul(), context.output);
+    // A host that has finished has no files of the move, and would count as not prepared.
+    if !matches!(migrate, Migrate::Plan(_) | Migrate::Finish(_) | Migrate::Follow(_))
+        && let Some(state) = record::state_if_reachable(&konsul.client).await
+    {
+        if state.is_finished() && matches!(migrate, Migrate::Status) {
+            return Box::pin(finish::status(&state, konsul)).await;
+        }
+        state.refuse_finished()?;
+    }
     match migrate {
         Migrate::Plan(args) => Box::pin(plan::run(args, context)).await,
         Migrate::Prepare(args) => Box::pin(prepare::run(args, konsul)).await,
         Migrate::Status => Box::pin(status::run(konsul)).await,
         Migrate::Switch(args) => Box::pin(request::switch(args, konsul)).await,
         Migrate::Back(args) => Box::pin(request::back(args, konsul)).await,
-        Migrate::Follow => {
-            journal::connect("migrate");
-            let installation = Installation::load()?;
-            let host = LiveHost::new(&installation, &konsul.client)?;
-            let cluster = LiveCluster { host: &installation, konsul };
-            match protocol::follow(host, &cluster, installation.report()).await? {}
-        }
+        Migrate::Finish(args) => Box::pin(finish::run(args, konsul)).await,
+        Migrate::Cancel(args) => Box::pin(cancel::run(args, konsul)).await,
+        Migrate::Reload => Box::pin(follow::reload(konsul)).await,
+        Migrate::Follow(args) => Box::pin(follow::run(args, konsul)).await,
     }
 }

@@ -5,12 +5,12 @@ use super::{
     consul::raft::{self, Raft},
     copy,
     host::{
-        self, CONFIG, Installation, LiveHost, PEER, Setup,
+        self, CONFIG, Installation, LiveHost, PEER, Setup, removal,
         system::{self, Readers, save, systemctl},
     },
     loss::Losses,
     protocol,
-    record::{self, Record},
+    record::{self, Record, Step},
     seam::{SetupEffects, SetupStep, Target},
 };
 use crate::{
@@ -23,14 +23,15 @@ use crate::{
     },
     context::Context,
     exit::{Exit, unmet, usage},
+    file,
     json::text,
 };
 use anyhow::Context as _;
 use hyper::header::HeaderValue;
 use konsul_api::{
     cluster::{ClusterStatus, JoinClusterRequest},
-    join_token::{JoinRole, JoinTokenAnswer, JoinTokenRequest},
-    token::Token,
+    join_token::{JoinRole, JoinTokenAnswer, JoinTokenInfo, JoinTokenRequest},
+    token::{Purpose, Token},
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -44,6 +45,7 @@ use tokio::{
 const INDEX_LEAD: u64 = 100_000_000;
 const START: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(200);
+const AGENT_IDENTITY: &str = "/var/lib/konsul/agent.json";
 /// Separates the join token for servers from that for agents.
 const SEPARATOR: char = '+';
 /// The service shows Consul the same certificate as this command.
@@ -58,7 +60,8 @@ const TLS_VARIABLES: [&str; 4] = ["CONSUL_CLIENT_CERT", "CONSUL_CLIENT_KEY", "KO
                   The command writes /etc/konsul/konsul.toml from Consul's configuration, starts Konsul on ports of \
                   127.0.0.1 where it refuses clients, and registers the services and checks of this host in it. Checks \
                   run in both systems from then on. Consul keeps running, and its data is not changed.\n\n\
-                  Repeat it after a change of Consul's settings, or on a server for a new token.\n\n\
+                  Repeat it after a change of Consul's settings, or on a server for a new token. After the switch, that \
+                  token lets Konsul replace Consul on a client that was left out. `migrate cancel` undoes the command.\n\n\
                   Examples:\n  sudo konsulctl migrate prepare --token-file consul.token\n  \
                   sudo konsulctl migrate prepare -     # asks for the token of the first server"
 )]
@@ -81,17 +84,21 @@ struct Prepared {
 
 pub(super) async fn run(args: &Prepare, context: &Context) -> anyhow::Result<Exit> {
     let konsul = &context.client;
-    if !rustix::process::geteuid().is_root() {
-        return Err(unmet("this command changes the services of this host; run it with sudo"));
-    }
-    let is_running = Record::read(konsul).await.is_ok_and(|record| record.state.step.is_of_attempt());
-    if host::blocked_by()?.is_some() || is_running {
+    system::require_root()?;
+    let step = record::state_if_reachable(konsul).await.unwrap_or_default().step;
+    let is_blocked = host::blocked_by()?.is_some();
+    if step == Step::Switched && args.join.is_none() && Installation::load()?.is_server {
+        return invite_late(context).await;
+    } else if is_blocked || step.is_of_attempt() {
         return Err(unmet("the switch has begun or is over; see `sudo konsulctl migrate status`"));
     }
     let setup = Box::pin(Setup::derive()).await?;
     let host = &setup.installation;
     let join = args.join.clone().map(|given| join_token(&read_token(Some(given), None, context)?, host)).transpose()?;
     let is_member = is_member(konsul).await?;
+    if let Some(token) = join.as_ref().filter(|_| is_member) {
+        check_same_cluster(&Token::parse(token)?, konsul).await?;
+    }
     let is_first = join.is_none() && !is_member;
     let token = args.token_file.as_deref().map(bearer::in_file).transpose()?.or(bearer::token().map_err(usage)?);
     let consul = host.consul(Target::Owner, token.unwrap_or_else(|| HeaderValue::from_static("")));
@@ -108,7 +115,53 @@ pub(super) async fn run(args: &Prepare, context: &Context) -> anyhow::Result<Exi
     Box::pin(protocol::prepare(&mut live, &mut LiveHost::new(host, konsul)?, &cluster, &host.report())).await?;
     let token = if invites { invitation(host, konsul).await? } else { None };
     let prepared = Prepared { host: host.name.clone(), stays_behind: host.losses.lines(), token };
-    context.output.result(&prepared, || in_words(&prepared, &host.losses))
+    let is_late = Record::within(START, konsul).await?.state.step == Step::Switched;
+    if is_late {
+        wait_for_takeover(konsul).await?;
+    }
+    context.output.result(&prepared, || in_words(&prepared, &host.losses, is_late))
+}
+
+/// Prints a token for the clients of Consul that the switch has left out.
+async fn invite_late(context: &Context) -> anyhow::Result<Exit> {
+    let token = format!("{SEPARATOR}{}", create_token(JoinRole::Agent, None, &context.client).await?);
+    let prepared = Prepared { host: Installation::load()?.name, stays_behind: Vec::new(), token: Some(token.clone()) };
+    context.output.result(&prepared, || {
+        format!(
+            "The switch is over. On a client of Consul that was left out, run `sudo konsulctl migrate prepare -` and paste \
+             this token. Konsul then replaces Consul there at once.\n\n{token}"
+        )
+    })
+}
+
+async fn wait_for_takeover(konsul: &Client) -> anyhow::Result<()> {
+    let end = Instant::now() + START;
+    while !host::has_substitute(&Installation::load()?) {
+        anyhow::ensure!(
+            Instant::now() < end,
+            "Konsul has not replaced Consul yet; see `journalctl --unit konsul-migrate`"
+        );
+        sleep(LOOK).await;
+    }
+    Record::within(START, konsul).await.map(drop)
+}
+
+/// Fails unless the token belongs to the cluster that this host has already joined.
+async fn check_same_cluster(token: &Token, konsul: &Client) -> anyhow::Result<()> {
+    let is_same = if let Purpose::Agent { pin } = token.purpose() {
+        let identity =
+            file::read_regular(Path::new(AGENT_IDENTITY)).with_context(|| format!("read {AGENT_IDENTITY}"))?;
+        serde_json::from_slice::<Value>(&identity)?["pin"] == serde_json::json!(pin)
+    } else {
+        let known: Vec<JoinTokenInfo> = konsul.json_within(&ApiRequest::get("/v1/cluster/join-token"), START).await?;
+        known.iter().any(|known| known.id == token.id().as_str())
+    };
+    is_same.then_some(()).ok_or_else(|| {
+        unmet(
+            "this host is already prepared, in a cluster that does not know this token; nothing was changed. To join the \
+             other cluster, first run `sudo konsulctl migrate cancel` here. To stay, omit the token",
+        )
+    })
 }
 
 /// Forms or joins the cluster. A node that has just started responds a moment before it accepts that.
@@ -122,10 +175,14 @@ async fn enter_cluster(request: &ApiRequest, konsul: &Client) -> anyhow::Result<
     }
 }
 
-fn in_words(Prepared { host, token, .. }: &Prepared, losses: &Losses) -> String {
-    let mut text = format!("{host} is prepared. Consul still serves its clients.\n");
+fn in_words(Prepared { host, token, .. }: &Prepared, losses: &Losses, is_late: bool) -> String {
+    let state = if is_late { "switched. Konsul serves" } else { "prepared. Consul still serves" };
+    let mut text = format!("{host} is {state} its clients.\n");
     if !losses.is_empty() {
         text.push_str(&format!("\nStays behind:\n{losses}\n"));
+    }
+    if is_late {
+        return text.trim_end().to_owned();
     }
     if let Some(token) = token {
         text.push_str(&format!(
@@ -150,7 +207,7 @@ async fn is_member(konsul: &Client) -> anyhow::Result<bool> {
     }
     let patience = if is_ours { START } else { Duration::ZERO };
     let status = ApiRequest::get("/v1/cluster/status");
-    let is_used = Path::new("/var/lib/konsul/agent.json").exists()
+    let is_used = Path::new(AGENT_IDENTITY).exists()
         || match konsul.json_within::<ClusterStatus>(&status, patience).await {
             Ok(status) => !status.cluster_id.is_empty(),
             Err(error) if is_ours => return Err(error.into()),
@@ -224,7 +281,7 @@ impl SetupEffects for LiveSetup<'_> {
             }
             SetupStep::WriteConfiguration => {
                 if let Some(before) = fs::read(CONFIG).ok().filter(|before| *before != config.content) {
-                    save(Path::new(&format!("{CONFIG}.before-migrate")), before, Readers::All)?;
+                    removal::keep_configuration(&before)?;
                 }
                 save(&config.path, &config.content, config.readers)
             }
@@ -287,12 +344,15 @@ async fn invitation(host: &Installation, konsul: &Client) -> anyhow::Result<Opti
         return Ok(None);
     }
     let servers = raft::servers(&consul).await?.iter().filter(|server| !joined.contains(&server.node)).count();
-    let create = async |role, uses| {
-        let request = JoinTokenRequest { ttl: Some("24h".to_owned()), uses, role: Some(role), autoscale: None };
-        let answer: JoinTokenAnswer = konsul.json(&ApiRequest::post("/v1/cluster/join-token").json(&request)?).await?;
-        anyhow::Ok(answer.token)
-    };
+    let create = async |role, uses| create_token(role, uses, konsul).await;
     let for_servers =
         if servers > 0 { create(JoinRole::Voter, Some(u32::try_from(servers)?)).await? } else { String::new() };
     Ok(Some(format!("{for_servers}{SEPARATOR}{}", create(JoinRole::Agent, None).await?)))
+}
+
+async fn create_token(role: JoinRole, uses: Option<u32>, konsul: &Client) -> anyhow::Result<String> {
+    let request = JoinTokenRequest { ttl: Some("24h".to_owned()), uses, role: Some(role), autoscale: None };
+    let answer: JoinTokenAnswer = konsul.json(&ApiRequest::post("/v1/cluster/join-token").json(&request)?).await?;
+    removal::record_join_token(&answer.id)?;
+    Ok(answer.token)
 }

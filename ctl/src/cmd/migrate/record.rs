@@ -18,6 +18,10 @@ use std::{
 };
 
 const STATE: &str = "/v1/internal/migration/state";
+/// Marks the management token that `back --token-file` creates.
+pub(super) const TOKEN_DESCRIPTION: &str = "For `konsulctl migrate`";
+/// Commands that also work without the cluster wait this long for it.
+const REACH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The version of the protocol that this binary speaks. 0.4.0 has version 0, which neither compares the systems nor finishes a move.
 pub(crate) const PROTOCOL_VERSION: u32 = 1;
 
@@ -99,6 +103,40 @@ pub(crate) struct State {
     pub(super) failure: Option<String>,
     /// The time from the first step of the last attempt that paused clients to its decision. The hosts report the whole pause.
     pub(super) pause_ms: Option<u64>,
+    /// Only in the step `Switched`, which 0.4.0 can read. The next attempt clears it.
+    pub(super) ending: Option<Ending>,
+}
+
+/// The request of `finish` to the hosts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Ending {
+    /// They list what depends on Consul. Each run of the command has another round.
+    Proposed { round: u64 },
+    /// They take that over. The state never changes again.
+    Decided,
+}
+
+/// Descriptions of what depends on Consul on one host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Dependencies {
+    pub(super) taken_over: BTreeSet<String>,
+    /// What only the operator can change.
+    pub(super) remaining: BTreeSet<String>,
+}
+
+impl Dependencies {
+    /// Returns what a record can hold.
+    pub(super) fn shortened(self) -> Self {
+        const LINES_MAX: usize = 50;
+        const LINE_CHARS_MAX: usize = 300;
+        let cut = |lines: BTreeSet<String>| {
+            let rest = (lines.len() > LINES_MAX).then(|| format!("… and {} more", lines.len() - LINES_MAX));
+            lines.iter().take(LINES_MAX).map(|line| line.chars().take(LINE_CHARS_MAX).collect()).chain(rest).collect()
+        };
+        Self { taken_over: cut(self.taken_over), remaining: cut(self.remaining) }
+    }
 }
 
 /// The progress of a host in one step.
@@ -132,6 +170,8 @@ pub(crate) struct Report {
     pub(super) is_outdated: bool,
     /// The longest time for which a client of this host was not served in the last attempt.
     pub(super) pause_ms: Option<u64>,
+    /// The last request of `finish` that it has fulfilled, with the result.
+    pub(super) ending: Option<(Ending, Dependencies)>,
 }
 
 pub(super) type Reports = BTreeMap<String, Report>;
@@ -165,6 +205,11 @@ pub(super) async fn reports(konsul: &Client) -> anyhow::Result<Reports> {
 pub(super) async fn prepared(konsul: &Client) -> anyhow::Result<Reports> {
     let joined = joined(konsul).await?;
     Ok(reports(konsul).await?.into_iter().filter(|(name, _)| joined.contains(name)).collect())
+}
+
+/// Returns the state, unless Konsul is stopped, in no cluster, or without a leader.
+pub(super) async fn state_if_reachable(konsul: &Client) -> Option<State> {
+    Some(tokio::time::timeout(REACH_TIMEOUT, Record::read(konsul)).await.ok()?.ok()?.state)
 }
 
 /// The state as it was read.
@@ -206,6 +251,20 @@ impl Record {
 }
 
 impl State {
+    pub(super) fn is_finished(&self) -> bool {
+        self.ending == Some(Ending::Decided)
+    }
+
+    pub(super) fn refuse_finished(&self) -> anyhow::Result<()> {
+        if !self.is_finished() {
+            return Ok(());
+        }
+        Err(unmet(
+            "the move is finished, and there is no way back. To add a host, stop Consul there, and join it with a token of \
+             `sudo konsulctl cluster generate-token --role agent`",
+        ))
+    }
+
     /// Returns the step that applies to this host.
     pub(super) fn step_of(&self, host: &str) -> Step {
         if self.without.contains(host) { self.step.origin() } else { self.step }

@@ -108,6 +108,7 @@ pub(super) async fn switch(args: &Switch, context: &Context) -> anyhow::Result<E
 pub(super) async fn back(args: &Back, context: &Context) -> anyhow::Result<Exit> {
     let (host, konsul) = (on_server()?, &context.client);
     let mut record = read(konsul).await?;
+    record.state.refuse_finished()?;
     if record.state.step == Step::Switched {
         check_return(&args.options, konsul).await?;
         if let Some(path) = args.token_file.as_ref().filter(|_| record.state.accessor.is_some()) {

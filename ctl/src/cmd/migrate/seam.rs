@@ -5,7 +5,7 @@
 use super::{
     consul::raft::Raft,
     loss::Losses,
-    record::{Record, Report, Reports, State},
+    record::{Dependencies, Ending, Record, Report, Reports, State},
 };
 use std::{collections::BTreeSet, time::Duration};
 
@@ -114,6 +114,11 @@ pub(super) enum Task {
     SnapshotConsul,
     RepeatReports,
     RepeatTags,
+    /// Lets the unit of the blocked Consul be active without a process, and pass reloads to Konsul.
+    StartSubstitute,
+    StopSubstitute,
+    /// Removes the service that runs the protocol, with its files.
+    RemoveMigration,
 }
 
 pub(super) trait HostEffects {
@@ -123,6 +128,8 @@ pub(super) trait HostEffects {
     async fn apply(&mut self, effect: Effect) -> anyhow::Result<()>;
     /// Returns what stays behind, or differs.
     async fn run(&mut self, task: Task, state: &State) -> anyhow::Result<Losses>;
+    /// Returns what depends on Consul. Takes it over if the end is decided.
+    async fn finish(&mut self, ending: Ending) -> anyhow::Result<Dependencies>;
     /// Returns whether Consul responds there, and knows a leader.
     async fn has_consul_started(&mut self, target: Target) -> anyhow::Result<bool>;
     /// Returns whether the cluster can spare this node for a restart, and reserves the turn for it.

@@ -8,7 +8,7 @@ use crate::{
     cmd::{
         migrate::{
             host::system::{self, Readers},
-            record::State,
+            record::{State, TOKEN_DESCRIPTION},
         },
         transfer::MANAGEMENT_POLICY,
     },
@@ -22,19 +22,18 @@ use tokio::time::{Instant, sleep};
 
 /// The file in which the command leaves the operator's token for the service of this host.
 const OFFERED: &str = "consul.token";
-const ABOUT: &str = "For `konsulctl migrate`";
 /// A server of Consul may be replaying its log, and remembers for 30 s that a token was unknown.
 const CATCH_UP: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_millis(100);
 
 fn management() -> Value {
-    json!({ "Description": ABOUT, "Policies": [{ "ID": MANAGEMENT_POLICY }] })
+    json!({ "Description": TOKEN_DESCRIPTION, "Policies": [{ "ID": MANAGEMENT_POLICY }] })
 }
 
 /// Creates the new token in Konsul, unless an earlier command has, and stores the operator's token for the next attempt.
 pub(crate) async fn offer(secret: &HeaderValue, state: &mut State, konsul: &Client) -> anyhow::Result<()> {
     let tokens: Vec<Value> = konsul.get("/v1/acl/tokens").await?;
-    let token = match tokens.into_iter().find(|token| token["Description"] == ABOUT) {
+    let token = match tokens.into_iter().find(|token| token["Description"] == TOKEN_DESCRIPTION) {
         Some(token) => token,
         None => konsul.json(&ApiRequest::put("/v1/acl/token").json(&management())?).await?,
     };

@@ -1,15 +1,24 @@
 //! The effects of the protocol on the real host.
 
 use super::{
-    forgotten, initial_status, installation::Installation, markers, probe::Probe, registrations::Copier, relay::Relay,
-    setup::Setup, units,
+    dependencies::Takeover,
+    forgotten, initial_status,
+    installation::Installation,
+    markers,
+    probe::Probe,
+    registrations::Copier,
+    relay::Relay,
+    removal,
+    service_files::{self, ServiceFiles},
+    setup::Setup,
+    substitute, units,
 };
 use crate::{
     client::{ApiRequest, Client},
     cmd::migrate::{
         consul::raft::Raft,
         loss::{LossKind, Losses},
-        record::State,
+        record::{Dependencies, Ending, State},
         seam::{Effect, HostEffects, Marker, RelayAction, Target, Task},
     },
 };
@@ -25,6 +34,7 @@ pub(crate) struct LiveHost<'h> {
     konsul: &'h Client,
     relay: Relay,
     copier: Copier,
+    files: ServiceFiles,
     probe: Option<Probe>,
     /// The configuration of Consul from which the setup was last derived, and whether that differed from the installed one.
     derived: Option<(String, bool)>,
@@ -32,7 +42,15 @@ pub(crate) struct LiveHost<'h> {
 
 impl<'h> LiveHost<'h> {
     pub(crate) fn new(host: &'h Installation, konsul: &'h Client) -> anyhow::Result<Self> {
-        Ok(Self { host, konsul, relay: Relay::new()?, copier: Copier::default(), probe: None, derived: None })
+        Ok(Self {
+            host,
+            konsul,
+            relay: Relay::new()?,
+            copier: Copier::default(),
+            files: ServiceFiles::default(),
+            probe: None,
+            derived: None,
+        })
     }
 
     /// Returns a client with the token that `back` has created for the services of this host.
@@ -89,6 +107,7 @@ impl HostEffects for LiveHost<'_> {
             Effect::UnblockConsul => {
                 // Clients may have changed the registrations of Konsul since the last copy.
                 self.copier = Copier::default();
+                self.files = ServiceFiles::default();
                 markers::unblock_consul()?;
             }
             Effect::Systemd(action) => self.host.systemd(action).await?,
@@ -113,9 +132,10 @@ impl HostEffects for LiveHost<'_> {
                 "the configuration of Consul has changed, or Konsul was upgraded; run `sudo konsulctl migrate prepare` there again"
             ),
             Task::CheckStartAside(target) => host.check_start_aside(target)?,
-            Task::CopyServiceFiles => self.copier.copy_files(host, konsul).await?,
+            Task::CopyServiceFiles => self.files.copy(host, konsul).await?,
             Task::CopyRegistrationsToKonsul => {
                 losses.merge(&host.losses);
+                losses.add(LossKind::Catalog, self.files.refusals.clone());
                 losses.add(LossKind::Catalog, self.copier.copy_to_konsul(host, konsul).await?);
             }
             Task::CopyRegistrationsToConsul => {
@@ -124,11 +144,29 @@ impl HostEffects for LiveHost<'_> {
             }
             Task::WriteInitialStatus => initial_status::write(host, konsul).await?,
             Task::RemoveInitialStatus => initial_status::remove(host)?,
+            Task::StartSubstitute => {
+                service_files::adopt(host)?;
+                substitute::start(host).await?;
+            }
+            Task::StopSubstitute => substitute::stop(host).await?,
+            Task::RemoveMigration => removal::remove_service(host).await?,
             Task::SnapshotConsul => self.snapshot_consul(state).await?,
             Task::RepeatReports => forgotten::repeat_reports(host).await?,
             Task::RepeatTags => forgotten::repeat_tags(konsul, &self.consul(Target::Owner, state).await?).await?,
         }
         Ok(losses)
+    }
+
+    async fn finish(&mut self, ending: Ending) -> anyhow::Result<Dependencies> {
+        let takeover = Takeover::plan(self.host, self.konsul).await?;
+        if ending == Ending::Decided {
+            if self.host.is_server {
+                removal::revoke_join_tokens(self.konsul).await?;
+                removal::delete_tokens(self.konsul).await?;
+            }
+            takeover.apply().await?;
+        }
+        Ok(takeover.found)
     }
 
     async fn has_consul_started(&mut self, target: Target) -> anyhow::Result<bool> {

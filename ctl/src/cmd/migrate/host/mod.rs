@@ -1,5 +1,6 @@
 //! The part of the move that each host carries out for itself.
 
+mod dependencies;
 mod forgotten;
 mod initial_status;
 mod installation;
@@ -10,8 +11,11 @@ mod ports;
 mod probe;
 mod registrations;
 mod relay;
+pub(super) mod removal;
+mod service_files;
 mod setup;
 mod surroundings;
+mod substitute;
 pub(super) mod system;
 mod units;
 pub(super) mod validation;
@@ -21,4 +25,6 @@ pub(super) use live::LiveHost;
 pub(super) use markers::blocked_by;
 pub(crate) use markers::is_konsul_aside;
 pub(super) use ports::PEER;
+pub(super) use service_files::serve_reloads;
 pub(super) use setup::{CONFIG, Setup, find_api};
+pub(super) use substitute::has_substitute;

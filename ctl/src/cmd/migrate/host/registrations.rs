@@ -2,10 +2,7 @@
 //!
 //! Consul's API does not return the definitions of checks, so they are read from its data directory. That also works when it has ended.
 
-use super::{
-    installation::Installation,
-    system::{self, Readers},
-};
+use super::{installation::Installation, service_files::FILE};
 use crate::{
     client::{ApiRequest, Client},
     cmd::{
@@ -25,8 +22,6 @@ use std::{
     path::Path,
 };
 
-/// The definitions in Consul's files.
-const FILE: &str = "/etc/konsul/services.d/from-consul.json";
 const OF_SERVICE: [&str; 8] =
     ["ID", "Tags", "Address", "Port", "Meta", "TaggedAddresses", "Weights", "EnableTagOverride"];
 /// Members of a stored definition that the check itself has, too, or that concern only the service mesh and containers.
@@ -48,8 +43,6 @@ pub(super) struct Registrations {
 pub(super) struct Copier {
     /// The last body of each request, by its subject.
     sent: BTreeMap<String, Value>,
-    /// The reason why Konsul refuses the definitions of Consul's files.
-    refusal_of_files: Option<String>,
 }
 
 impl Registrations {
@@ -163,17 +156,6 @@ pub(super) fn has_own_tags(row: &&Value) -> bool {
 }
 
 impl Copier {
-    /// Gives Konsul the definitions that Consul's files have now.
-    pub(super) async fn copy_files(&mut self, installation: &Installation, konsul: &Client) -> anyhow::Result<()> {
-        let definitions = in_files(installation)?;
-        if self.sent.get(FILE) != Some(&definitions) {
-            system::save(Path::new(FILE), format!("{definitions:#}\n"), Readers::Konsul)?;
-            self.refusal_of_files = transfer::refusal(&ApiRequest::put("/v1/agent/reload"), konsul).await?;
-            self.sent.insert(FILE.to_owned(), definitions);
-        }
-        Ok(())
-    }
-
     /// Gives Konsul what clients have registered in Consul. Returns what stays behind.
     pub(super) async fn copy_to_konsul(
         &mut self,
@@ -191,9 +173,7 @@ impl Copier {
         }
         // Consul keeps the last report of a check that was removed from its files.
         wanted.reports.retain(|id, _| of_ttl.contains(id.as_str()) || wanted.checks.contains_key(id));
-        let mut losses = self.apply(&wanted, &Registrations::of(of_api("Services"), of_api("Checks")), konsul).await?;
-        losses.extend(self.refusal_of_files.iter().map(|why| format!("the definitions in {FILE}: {why}")));
-        Ok(losses)
+        self.apply(&wanted, &Registrations::of(of_api("Services"), of_api("Checks")), konsul).await
     }
 
     /// Gives Consul the services and checks of Konsul, except for those that its own files define. Returns what stays behind.

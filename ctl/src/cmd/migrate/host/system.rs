@@ -1,6 +1,9 @@
 //! The files and the systemd units that the move changes on this host.
 
-use crate::file::{self, WholeFile};
+use crate::{
+    exit::unmet,
+    file::{self, WholeFile},
+};
 use anyhow::{Context as _, ensure};
 use nix::unistd::Group;
 use std::{
@@ -55,6 +58,21 @@ pub(crate) fn remove(path: &Path) -> anyhow::Result<()> {
     sync(file::parent(path))
 }
 
+/// Returns the paths in a directory, if it exists.
+pub(super) fn entries(dir: impl AsRef<Path>) -> anyhow::Result<Vec<PathBuf>> {
+    let dir = dir.as_ref();
+    if !dir.exists() {
+        return Ok(Vec::new());
+    }
+    let paths = fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    paths.with_context(|| format!("list {}", dir.display()))
+}
+
+pub(crate) fn require_root() -> anyhow::Result<()> {
+    let is_root = rustix::process::geteuid().is_root();
+    is_root.then_some(()).ok_or_else(|| unmet("this command changes the services of this host; run it with sudo"))
+}
+
 fn sync(dir: &Path) -> anyhow::Result<()> {
     fs::File::open(dir).and_then(|dir| dir.sync_all()).with_context(|| format!("sync {}", dir.display()))
 }
@@ -67,7 +85,7 @@ pub(super) fn sync_units() -> anyhow::Result<()> {
     dirs.try_for_each(|dir| sync(&dir)).and_then(|()| sync(units))
 }
 
-fn konsul_group() -> anyhow::Result<Group> {
+pub(super) fn konsul_group() -> anyhow::Result<Group> {
     Group::from_name("konsul").ok().flatten().context("the group konsul does not exist; install the package")
 }
 

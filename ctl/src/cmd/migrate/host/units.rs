@@ -53,6 +53,8 @@ impl Installation {
             UnitAction::StartConsul => &["start", "--no-block", consul],
             UnitAction::EnableConsul if !self.service.is_enabled => return Ok(()),
             UnitAction::EnableConsul => &["--no-reload", "enable", consul],
+            // Its package may have been removed.
+            UnitAction::DisableConsul if systemctl(&["is-enabled", consul]).await.is_err() => return Ok(()),
             UnitAction::DisableConsul => &["--no-reload", "disable", consul],
             UnitAction::StopKonsul => &["stop", "konsul.service", "konsul-*.socket"],
             UnitAction::OpenKonsulSockets => {

@@ -5,7 +5,7 @@
 use super::units::Units as _;
 use crate::cmd::migrate::{
     loss::Losses,
-    record::{Progress, Record, Report, State, Step},
+    record::{Ending, Progress, Record, Report, State, Step},
     seam::{
         ClusterEffects,
         Effect::{self, Clear, Relay, Set, Systemd},
@@ -89,7 +89,7 @@ pub(super) async fn run(
             continue;
         };
         seen = index;
-        reconciler.report.progress = match Box::pin(reconciler.converge(&state)).await {
+        reconciler.report.progress = match Box::pin(reconciler.follow(&state)).await {
             Ok(true) => Progress::Done,
             Ok(false) => Progress::Working,
             Err(error) => Progress::Failed(format!("{error:#}")),
@@ -97,6 +97,11 @@ pub(super) async fn run(
         let report = &reconciler.report;
         if reported.as_ref() != Some(report) && cluster.write_report(report).await.is_ok() {
             reported = Some(report.clone());
+        }
+        // Only after the report, because nothing can send it later.
+        if matches!(reported, Some(Report { ending: Some((Ending::Decided, _)), .. })) {
+            reconciler.host.run(Task::RemoveMigration, &state).await?;
+            return std::future::pending().await;
         }
         wait = match (&report.progress, state.step) {
             _ if reported.as_ref() != Some(report) => WORKING_INTERVAL,
@@ -108,6 +113,16 @@ pub(super) async fn run(
 }
 
 impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
+    /// Takes the step, and then fulfils the request of `finish`. Returns whether both are complete.
+    async fn follow(&mut self, state: &State) -> anyhow::Result<bool> {
+        let is_done = self.converge(state).await?;
+        let fulfilled = self.report.ending.as_ref().map(|(ending, _)| *ending);
+        if let Some(ending) = state.ending.filter(|_| is_done && fulfilled != state.ending) {
+            self.report.ending = Some((ending, self.host.finish(ending).await?.shortened()));
+        }
+        Ok(is_done)
+    }
+
     /// Returns whether the step is complete on this host.
     async fn converge(&mut self, state: &State) -> anyhow::Result<bool> {
         let desired = desired_state(state, self.cluster.own_name(), self.report.is_server);
@@ -125,6 +140,9 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             (self.entered, self.since) = (Some((desired, state.attempt)), Instant::now());
         }
         let is_done = self.advance(desired, state, was_done).await?;
+        if is_done && desired == DesiredState::Konsul && !state.is_finished() {
+            self.try_to(Task::StartSubstitute, state, "the unit of Consul passes no reloads to Konsul").await;
+        }
         if is_done && !was_done && !state.step.is_of_attempt() {
             self.report.pause_ms = self.host.end_probe().await.map(millis).or(self.report.pause_ms);
         }
@@ -142,10 +160,14 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             // First, so that clients wait and are not refused.
             self.host.apply(Relay(RelayAction::Freeze)).await?;
         }
+        if desired != DesiredState::Konsul {
+            self.host.run(Task::StopSubstitute, state).await?;
+        }
         let is_serving = matches!(desired, DesiredState::Konsul | DesiredState::Returning);
         if is_serving && !self.host.has(Marker::HandedOver) {
             // This host has missed the steps before, or has restarted since.
             if !was_frozen {
+                self.try_to(Task::CopyServiceFiles, state, "the services in Consul's files need a reload").await;
                 self.freeze(state).await?;
             }
             self.host.apply(Set(Marker::HandedOver)).await?;

@@ -1,0 +1,90 @@
+//! `konsulctl migrate cancel`: undoes `prepare` on this host.
+
+use super::{
+    host::{
+        self, Installation,
+        removal::{self, SERVICE},
+        system::{self, systemctl},
+    },
+    record::{self, Step},
+};
+use crate::{
+    client::Client,
+    context::Context,
+    exit::{Exit, unmet},
+    prompt,
+    server::ADMIN_SOCKET,
+};
+use anyhow::ensure;
+use serde_json::json;
+
+/// `konsulctl migrate cancel`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Run it on each prepared host, servers last, before the switch or after `migrate back`. It needs no other \
+                  host. It stops and disables Konsul, restores its configuration, and deletes its copy of Consul's data, \
+                  the backups of that in /var/lib/konsul-backup, and the files of `migrate prepare`. Consul keeps running, \
+                  and `migrate prepare` can begin again.\n\n\
+                  Examples:\n  sudo konsulctl migrate cancel"
+)]
+pub(crate) struct Cancel {
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(super) async fn run(args: &Cancel, context: &Context) -> anyhow::Result<Exit> {
+    let output = context.output;
+    system::require_root()?;
+    if !system::own("").exists() {
+        return output
+            .result(&json!({ "deleted": [] }), || "This host is not prepared; nothing was changed.".to_owned());
+    }
+    check(&context.client).await?;
+    let deleted: Vec<String> = removal::prepared_files()?.iter().map(|path| path.display().to_string()).collect();
+    if !args.yes {
+        let question =
+            format!("This stops Konsul, and deletes:\n  {}\nCancel the move on this host?", deleted.join("\n  "));
+        let refusal = "this deletes the data of Konsul on this host; confirm it with --yes";
+        ensure!(prompt::is_confirmed(&question, refusal, output)?, "not confirmed; nothing was changed");
+    }
+    // An attempt may have begun meanwhile. Without the service, none can stop Consul here.
+    systemctl(&["stop", SERVICE]).await?;
+    if let Err(refusal) = check(&context.client).await {
+        systemctl(&["start", SERVICE]).await?;
+        return Err(refusal);
+    }
+    if let Ok(host) = Installation::load()
+        && let Err(error) = leave(&context.client).await
+    {
+        let step =
+            format!("if other hosts stay prepared, run `sudo konsulctl cluster remove {}` on a server", host.name);
+        output.warn(&format!("{error:#}; {step}"));
+    }
+    removal::undo_preparation().await?;
+    output.result(&json!({ "deleted": deleted }), || {
+        "The move is cancelled on this host. Backups outside of /var/lib/konsul-backup were not deleted.".to_owned()
+    })
+}
+
+async fn check(konsul: &Client) -> anyhow::Result<()> {
+    let step = record::state_if_reachable(konsul).await.unwrap_or_default().step;
+    let has_ports = Installation::path().exists() && !host::is_konsul_aside();
+    if step != Step::Prepared || has_ports || removal::is_consul_stopped()? {
+        return Err(unmet(
+            "the switch has begun or is over; nothing was changed. First run `sudo konsulctl migrate back` on a server",
+        ));
+    }
+    Ok(())
+}
+
+/// Frees the name of this host in the cluster, if that has other hosts.
+async fn leave(konsul: &Client) -> anyhow::Result<()> {
+    ensure!(record::state_if_reachable(konsul).await.is_some(), "the cluster of Konsul does not respond");
+    if record::joined(konsul).await.is_ok_and(|hosts| hosts.len() == 1) {
+        return Ok(());
+    }
+    system::run("konsulctl", &["--server", &format!("unix://{ADMIN_SOCKET}"), "cluster", "leave", "--force"])
+        .await
+        .map(drop)
+}

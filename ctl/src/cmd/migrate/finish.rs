@@ -1,0 +1,201 @@
+//! `konsulctl migrate finish`: ends the move for good. One conditional write decides that, and each host then finishes by itself.
+
+use super::record::{self, Dependencies, Ending, PROTOCOL_VERSION, Progress, Record, Report, State, Step};
+use crate::{
+    client::Client,
+    context::Context,
+    exit::{Exit, unmet},
+    prompt,
+};
+use anyhow::ensure;
+use konsul_api::catalog::NodeOverview;
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
+
+const LISTING_TIMEOUT: Duration = Duration::from_secs(20);
+/// Servers may have to restart one after the other.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// `konsulctl migrate finish`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Run it once, on any server, after the switch. It shows what still depends on Consul on each host, and \
+                  asks. Afterwards there is no way back, and the files in Consul's directory have no effect.\n\n\
+                  Each host copies the certificates and scripts that Konsul uses from Consul's directories, and then \
+                  restarts Konsul when the cluster can spare it. It keeps the name of Consul's unit for the units that \
+                  require it, and disables konsul-migrate.service. The tokens that the move has created are deleted. \
+                  Consul itself is not removed.\n\n\
+                  A host that is off finishes when it returns. The command can be repeated. Exit code 7 if a host has not \
+                  finished.\n\n\
+                  Examples:\n  sudo konsulctl migrate finish --dry-run\n  sudo konsulctl migrate finish"
+)]
+pub(crate) struct Finish {
+    /// Only show what depends on Consul
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+}
+
+/// The responses of the hosts to the current request in the state.
+#[derive(Debug, Default, Serialize)]
+struct Responses {
+    hosts: BTreeMap<String, Dependencies>,
+    /// The other hosts, each with the reason.
+    missing: BTreeMap<String, String>,
+    /// Those of them that run.
+    #[serde(skip)]
+    awaited: BTreeMap<String, Report>,
+}
+
+impl Responses {
+    async fn read(state: &State, konsul: &Client) -> anyhow::Result<Self> {
+        let nodes: Vec<NodeOverview> = konsul.get("/v1/cluster/nodes").await?;
+        let mut all = Self::default();
+        for (name, report) in record::prepared(konsul).await? {
+            // After the restore of a backup, a host may be ahead of the state.
+            let is_current = |(to, _): &(Ending, _)| Some(*to) == state.ending || *to == Ending::Decided;
+            if let Some((_, dependencies)) = report.ending.clone().filter(is_current) {
+                all.hosts.insert(name, dependencies);
+                continue;
+            }
+            let is_silent = nodes.iter().any(|node| node.name == name && node.silent);
+            let why = match &report.progress {
+                _ if report.version < PROTOCOL_VERSION => "has an older Konsul".to_owned(),
+                _ if is_silent => "does not respond".to_owned(),
+                Progress::Failed(why) => format!("failed: {why}"),
+                Progress::Working | Progress::Done => {
+                    "has not reported; see `systemctl status konsul-migrate`".to_owned()
+                }
+            };
+            all.missing.insert(name.clone(), why);
+            all.awaited.extend((!is_silent).then_some((name, report)));
+        }
+        Ok(all)
+    }
+
+    async fn within(timeout: Duration, state: &State, context: &Context) -> anyhow::Result<Self> {
+        let _busy = context.output.busy("waiting for the hosts".to_owned());
+        let end = Instant::now() + timeout;
+        loop {
+            // Konsul may be restarting on this host.
+            let read = Self::read(state, &context.client).await;
+            if read.as_ref().is_ok_and(|all| all.awaited.is_empty()) || Instant::now() >= end {
+                return read;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns a paragraph in which equal lines of several hosts appear once.
+    fn section(&self, heading: &str, list: impl Fn(&Dependencies) -> &BTreeSet<String>) -> String {
+        let mut hosts = BTreeMap::<_, Vec<&str>>::new();
+        for (name, dependencies) in &self.hosts {
+            list(dependencies).iter().for_each(|line| hosts.entry(line).or_default().push(name));
+        }
+        paragraph(heading, hosts.iter().map(|(line, names)| format!("on {}, {line}", names.join(", "))))
+    }
+
+    fn open_points(&self, heading_of_missing: &str) -> String {
+        self.section("Change these yourself before you remove Consul", |it| &it.remaining)
+            + &paragraph(heading_of_missing, self.missing.iter().map(|(name, why)| format!("{name} {why}")))
+    }
+
+    fn outcome(&self) -> String {
+        self.open_points("These hosts finish when possible; keep Consul there until then")
+            + "The move is finished. Services are defined in /etc/konsul/services.d, and Consul can be removed."
+    }
+}
+
+fn paragraph(heading: &str, lines: impl Iterator<Item = String>) -> String {
+    let lines: String = lines.map(|line| format!("  {line}\n")).collect();
+    if lines.is_empty() { lines } else { format!("{heading}:\n{lines}\n") }
+}
+
+pub(super) async fn run(args: &Finish, context: &Context) -> anyhow::Result<Exit> {
+    let konsul = &context.client;
+    Record::within(LISTING_TIMEOUT, konsul).await?;
+    let mut record = Record::read(konsul).await?;
+    require_server(konsul).await?;
+    if !record.state.is_finished() {
+        show_dependencies(&mut record, context).await?;
+        if args.dry_run {
+            return Ok(Exit::Done);
+        }
+        let refusal = "there is no way back to Consul afterwards; confirm that with --yes";
+        let is_confirmed = args.yes || prompt::is_confirmed("Finish the move?", refusal, context.output)?;
+        ensure!(is_confirmed, "not confirmed; nothing was changed");
+        request(&mut record, Ending::Decided, konsul).await?;
+    }
+    let timeout = if args.dry_run { Duration::ZERO } else { TAKEOVER_TIMEOUT };
+    let responses = Responses::within(timeout, &record.state, context).await?;
+    context.output.step("done", &responses, || responses.outcome())?;
+    Ok(if responses.missing.is_empty() { Exit::Done } else { Exit::Partial })
+}
+
+async fn require_server(konsul: &Client) -> anyhow::Result<()> {
+    match konsul.get::<Value>("/v1/internal/migration/reports").await {
+        Err(error) if error.status() == Some(403) => Err(unmet("this host is an agent; run this on a server")),
+        read => Ok(read.map(drop)?),
+    }
+}
+
+/// Writes the request, unless another command has changed the state since this one has seen it.
+async fn request(record: &mut Record, ending: Ending, konsul: &Client) -> anyhow::Result<()> {
+    let current = Record::read(konsul).await?;
+    let is_unchanged = current.state == record.state;
+    *record = Record { state: State { ending: Some(ending), ..current.state }, ..current };
+    if is_unchanged && record.write(konsul).await? {
+        return Ok(());
+    }
+    Err(unmet("another command has changed the move meanwhile; see `sudo konsulctl migrate status`"))
+}
+
+async fn show_dependencies(record: &mut Record, context: &Context) -> anyhow::Result<()> {
+    let konsul = &context.client;
+    if record.state.step != Step::Switched {
+        return Err(unmet(format!(
+            "the move can be finished only after the switch; now: {}",
+            record.state.step.in_words()
+        )));
+    }
+    let running = Responses::read(&record.state, konsul).await?.awaited.into_iter();
+    let older: Vec<String> = running.filter(|(_, it)| it.version < PROTOCOL_VERSION).map(|(name, _)| name).collect();
+    if !older.is_empty() {
+        return Err(unmet(format!(
+            "these hosts have an older Konsul: {}. Upgrade it, and run `sudo systemctl enable --now konsul-migrate` there",
+            older.join(", ")
+        )));
+    }
+    request(record, Ending::Proposed { round: record.index }, konsul).await?;
+    let mut responses = Responses::within(LISTING_TIMEOUT, &record.state, context).await?;
+    for name in &record.state.without - &record::joined(konsul).await? {
+        responses
+            .missing
+            .insert(name, "was left out; `migrate prepare` takes it over only until the move is finished".into());
+    }
+    context.output.step("dependencies", &responses, || {
+        responses.section("Depends on Consul, and is taken over", |it| &it.taken_over)
+            + &responses.open_points("The dependencies of these hosts are unknown")
+            + "Finishing disables konsul-migrate.service and deletes the tokens that the move has created. Afterwards, the \
+               files in Consul's directory have no effect, and there is no way back."
+    })
+}
+
+/// Replaces `migrate status` after the decision, with the same fields.
+pub(super) async fn status(state: &State, context: &Context) -> anyhow::Result<Exit> {
+    require_server(&context.client).await?;
+    let responses = Responses::read(state, &context.client).await?;
+    let mut hosts = responses.missing.clone();
+    hosts.extend(responses.hosts.keys().map(|name| (name.clone(), "finished".to_owned())));
+    let status = json!({ "step": state.step, "finished": true, "hosts": hosts, "failure": null, "stays_behind": [],
+        "differences": [], "unknown": null });
+    context.output.result(&status, || responses.outcome())
+}

@@ -1,0 +1,48 @@
+//! The commands that systemd and the package run on a prepared host.
+
+use super::{
+    cluster::LiveCluster,
+    host::{self, Installation, LiveHost},
+    protocol, record,
+};
+use crate::{
+    client::ApiRequest,
+    context::Context,
+    exit::{Exit, unmet},
+    journal,
+};
+use serde_json::json;
+
+/// `konsulctl migrate follow`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  systemctl status konsul-migrate")]
+pub(crate) struct Follow {
+    /// Only check that a restart of the service would disturb no attempt; exit code 3 if it would
+    #[arg(long)]
+    can_restart: bool,
+}
+
+pub(super) async fn run(args: &Follow, konsul: &Context) -> anyhow::Result<Exit> {
+    if args.can_restart {
+        let is_relaying = host::blocked_by()?.is_some() && host::is_konsul_aside();
+        if is_relaying || record::state_if_reachable(&konsul.client).await.is_some_and(|it| it.step.is_of_attempt()) {
+            return Err(unmet("`konsulctl migrate switch` or `back` is running"));
+        }
+        return konsul.output.result(&json!({ "can_restart": true }), || "no attempt is running".to_owned());
+    }
+    journal::connect("migrate");
+    let installation = Installation::load()?;
+    let host = LiveHost::new(&installation, &konsul.client)?;
+    let cluster = LiveCluster { host: &installation, konsul };
+    tokio::select! {
+        biased;
+        failed = Box::pin(host::serve_reloads(&installation)) => match failed? {},
+        failed = Box::pin(protocol::follow(host, &cluster, installation.report())) => match failed? {},
+    }
+}
+
+pub(super) async fn reload(konsul: &Context) -> anyhow::Result<Exit> {
+    Installation::load()?;
+    konsul.client.ask(&ApiRequest::put("/v1/agent/reload")).await?;
+    konsul.output.result(&json!({ "reloaded": true }), || "Konsul has read the service files of Consul".to_owned())
+}
