@@ -194,7 +194,7 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   # Konsul has the ports itself, and Consul cannot be started by mistake.
   for n in $HOSTS; do
     on "$n" systemctl start consul.service
-    [[ $(on "$n" systemctl is-active consul.service)$(on "$n" systemctl is-enabled consul.service) == inactivedisabled ]]
+    [[ $(on "$n" systemctl show --property=MainPID consul.service)$(on "$n" systemctl is-enabled consul.service) == MainPID=0disabled ]]
     [[ $(on "$n" ss --listening --tcp --numeric --processes 'sport = 8500') == *'"konsuld"'* ]]
   done
   on 1 konsulctl migrate switch
@@ -387,7 +387,7 @@ AFTER_RESTART='fencing|index|quiet|session'
   host_boot 3
   on 1 konsulctl migrate switch
   serves konsul 1 2 3 4 5
-  [[ $(on 3 systemctl is-active consul.service) == inactive ]]
+  [[ $(on 3 systemctl show --property=MainPID consul.service) == MainPID=0 ]]
   has_services web db worker cache ipp smtp
   clients_are_whole 'fencing|quiet|session'
 }

@@ -181,7 +181,8 @@ impl ServiceFiles {
 /// Version 0.4.0 did not record its conversions. Its file counts as unedited if it still agrees with Consul's files.
 pub(super) fn adopt(host: &Installation) -> anyhow::Result<()> {
     let documents = host.service.configuration();
-    let conversion = Conversion::of(definitions::file(&documents), &documents);
+    let unedited = read::<Value>(Path::new(FILE)).filter(|found| *found == definitions::file(&documents));
+    let conversion = Conversion::of(unedited.unwrap_or_default(), &documents);
     if Conversion::last().is_none() { conversion.record() } else { Ok(()) }
 }
 
@@ -213,8 +214,8 @@ async fn reload(host: &Installation) -> anyhow::Result<Vec<String>> {
         conversion.record()?;
     } else if conversion.would_overwrite_edits(Some(&last)) {
         mistakes.push(format!(
-            "{FILE} was edited, so the changes in Consul's files have no effect; move the edits to Consul's files, delete \
-             that file, and reload again"
+            "{FILE} may have edits, so the changes in Consul's files have no effect; move the edits there, delete \
+             from-consul.json, and reload again"
         ));
     } else {
         conversion.write()?;
