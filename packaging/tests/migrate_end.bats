@@ -95,6 +95,9 @@ settings_of() { on "$1" sh -c 'find /etc/konsul /etc/systemd/system /var/lib/kon
   put_file 2 /etc/consul.d/web.hcl <<<'service { name = "web" port = 80 }'
   put_file 2 /etc/consul.d/new.hcl <<<'disable_update_check = true'
   fails_with 1 disable_update_check on 2 consul reload
+  put_file 2 /etc/consul.d/proxy.hcl <<<'service { name = "proxy" kind = "mesh-gateway" }'
+  fails_with 1 "service proxy" on 2 consul reload
+  on 2 rm /etc/consul.d/proxy.hcl
   on 2 sed --in-place s/80/81/ "$CONVERTED"
   on 2 consul reload
   put_file 2 /etc/consul.d/web.hcl <<<'service { name = "web" port = 82 }'

@@ -104,6 +104,13 @@ pub(crate) fn file(documents: &[Document]) -> Json {
     json!({ "services": services.map(service).collect::<Json>(), "checks": checks(in_force(documents, ["checks", "check"])) })
 }
 
+/// Describes the losses of [`file()`].
+pub(crate) fn omitted(documents: &[Document]) -> impl Iterator<Item = String> {
+    let services = in_force(documents, ["services", "service"]).into_iter().flat_map(service);
+    let checks = in_force(documents, ["checks", "check"]).into_iter().flat_map(check);
+    services.chain(checks).filter(|finding| finding.loss().is_some()).map(|finding| finding.line())
+}
+
 /// Returns services in Consul's form, with the status that `status_of` returns for their id as the initial one of their checks.
 /// Omits those that this version cannot repeat completely.
 pub(crate) fn with_status(documents: &[Document], status_of: impl Fn(&str) -> Option<&'static str>) -> Vec<Json> {

@@ -2,8 +2,10 @@
 
 use super::{
     installation::Installation,
+    konsul_toml::Config,
     substitute,
     system::{self, Readers},
+    validation,
 };
 use crate::{
     client::{ApiRequest, Client},
@@ -28,7 +30,6 @@ use std::{
     fs::{self, Permissions},
     os::unix::fs::{PermissionsExt as _, chown},
     path::Path,
-    process::Command,
 };
 use tokio::{io::AsyncWriteExt as _, net::UnixListener};
 
@@ -44,6 +45,8 @@ struct Conversion {
     written: Value,
     /// The other settings of Consul, by name.
     settings: BTreeMap<String, Vec<Value>>,
+    /// The parts of definitions that stay behind.
+    omitted: BTreeSet<String>,
 }
 
 impl Conversion {
@@ -53,7 +56,7 @@ impl Conversion {
             settings.entry(name.to_lowercase()).or_default().push(value.json());
         }
         settings.retain(|name, _| !["service", "check"].contains(&name.trim_end_matches('s')));
-        Self { written, settings }
+        Self { written, settings, omitted: definitions::omitted(documents).collect() }
     }
 
     fn last() -> Option<Self> {
@@ -96,14 +99,10 @@ fn id(definition: &Value) -> &str {
 
 /// Returns the reason why the daemon would refuse a file with this content.
 fn refusal(content: &Value) -> anyhow::Result<Option<String>> {
-    let dir = tempfile::tempdir_in("/run/konsul").context("create a directory in /run/konsul")?;
-    let path = dir.path().join("draft.json");
-    system::save(&path, content.to_string(), Readers::Root)?;
-    let mut check = Command::new("konsuld");
-    check.args(["--check-config", "--config", "/dev/null", "--node-name", "draft", "--data-dir"]).arg(dir.path());
-    let done = check.env("KONSUL_AGENT_SERVICES_DIR", dir.path()).output().context("run konsuld")?;
-    let why = String::from_utf8_lossy(&done.stderr).replace(&format!("konsuld: {}:1: ", path.display()), "");
-    Ok((!done.status.success()).then(|| why.trim().to_owned()))
+    let mut config = Config::default();
+    // The name of the host need not be valid.
+    config.set("node.name", "draft", "this check");
+    Ok(validation::mistakes(config, content)?.map(|why| why.replace("konsuld: services.json:1: ", "")))
 }
 
 /// Returns the content that the daemon accepts, and the mistakes. A refused definition keeps the form that it has in `previous`.
@@ -206,7 +205,9 @@ async fn reload(host: &Installation) -> anyhow::Result<Vec<String>> {
     let mut conversion = Conversion::of(written, &documents);
     if !is_complete {
         conversion.settings.clone_from(&last.settings);
+        conversion.omitted.extend(last.omitted.clone());
     }
+    mistakes.extend(&conversion.omitted - &last.omitted);
     let ignored =
         |name| format!("the change of `{name}` in Consul's files has no effect; Konsul's settings are in /etc/konsul");
     mistakes.extend(conversion.changed_settings(&last).into_iter().map(ignored));

@@ -10,7 +10,7 @@ use crate::cmd::migrate::consul::{
 use anyhow::Context as _;
 use std::{
     fs::{self, Permissions},
-    io::ErrorKind,
+    io::{self, ErrorKind},
     os::unix::fs::PermissionsExt as _,
     process::Command,
 };
@@ -28,28 +28,33 @@ pub(crate) async fn of_files(documents: &[Document]) -> anyhow::Result<Vec<Findi
 }
 
 /// Returns a finding unless konsuld accepts this configuration, and the services in these documents.
-pub(super) async fn refusal(mut config: Config, documents: &[Document]) -> anyhow::Result<Option<Finding>> {
+pub(super) async fn refusal(config: Config, documents: &[Document]) -> anyhow::Result<Option<Finding>> {
+    let services = definitions::file(documents);
+    match tokio::task::spawn_blocking(move || mistakes(config, &services)).await? {
+        Err(error) if error.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == ErrorKind::NotFound) => {
+            Ok(Some(Verdict::NotExamined.on(SUBJECT, "konsuld, which checks them, is not installed")))
+        }
+        found => Ok(found?.map(|reasons| Verdict::Stops.on(SUBJECT, format!("konsuld refuses them: {reasons}")))),
+    }
+}
+
+/// Returns the reasons why konsuld refuses this configuration, or a file with these services.
+pub(super) fn mistakes(mut config: Config, services: &serde_json::Value) -> anyhow::Result<Option<String>> {
     // Checks may have secrets.
     let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
-    let dir = dir.context("create a temporary directory")?;
+    let dir = dir.map_err(|error| anyhow::anyhow!("create a temporary directory: {error}"))?;
     let shown = dir.path().display().to_string();
     for key in ["agent.services_dir", "storage.data_dir"] {
         config.set(key, shown.as_str(), "this check");
     }
-    for (name, content) in [("settings", config.text()), ("services.json", definitions::file(documents).to_string())] {
+    for (name, content) in [("settings", config.text()), ("services.json", services.to_string())] {
         fs::write(dir.path().join(name), content).with_context(|| format!("write {shown}/{name}"))?;
     }
     let mut command = Command::new("konsuld");
     // The service does not get the variables of this process either.
     command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
     command.args(["--check-config", "--config"]).arg(dir.path().join("settings"));
-    let output = match tokio::task::spawn_blocking(move || command.output()).await? {
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            return Ok(Some(Verdict::NotExamined.on(SUBJECT, "konsuld, which checks them, is not installed")));
-        }
-        output => output.context("run konsuld --check-config")?,
-    };
+    let output = command.output().context("run konsuld --check-config")?;
     let reasons = String::from_utf8_lossy(&output.stderr).replace(&format!("{shown}/"), "");
-    let reasons = reasons.split_whitespace().collect::<Vec<_>>().join(" ");
-    Ok((!output.status.success()).then(|| Verdict::Stops.on(SUBJECT, format!("konsuld refuses them: {reasons}"))))
+    Ok((!output.status.success()).then(|| reasons.split_whitespace().collect::<Vec<_>>().join(" ")))
 }

@@ -4,7 +4,7 @@ use super::world::{Process, System, World};
 use crate::cmd::migrate::{
     consul::raft::Raft,
     loss::{LossKind, Losses},
-    record::{Record, Report, Reports, State, Step},
+    record::{Dependencies, Ending, Record, Report, Reports, State, Step},
     seam::{ClusterCopy, ClusterEffects, Effect, HostEffects, Marker, SetupEffects, SetupStep, Target, Task},
 };
 use anyhow::{bail, ensure};
@@ -159,6 +159,10 @@ impl HostEffects for Node<'_> {
             Ok(Losses::default())
         };
         self.effect(Event::Task(task), run).await
+    }
+
+    async fn finish(&mut self, _ending: Ending) -> anyhow::Result<Dependencies> {
+        Ok(Dependencies::default())
     }
 
     async fn has_consul_started(&mut self, target: Target) -> anyhow::Result<bool> {
