@@ -1,10 +1,8 @@
-//! Parses HCL 1 and JSON as Consul accepts them in its configuration and in policies. Errors never quote the text, which may have secrets.
+//! Reads the values of Consul's configuration and policies, in HCL 1 or JSON. Errors never quote the text, which may have secrets.
 
-use anyhow::{anyhow, bail};
+use anyhow::anyhow;
+use konsul_api::hcl::{self, Dialect, Kind, Mistake};
 use serde_json::{Map, Value as Json};
-
-/// The maximum nesting depth, which bounds the recursion.
-const DEPTH_MAX: usize = 32;
 
 /// The members of an object in their order. A name may occur twice.
 pub(crate) type Members = Vec<(String, Value)>;
@@ -86,137 +84,25 @@ pub(crate) fn with_line_feeds(text: String) -> String {
 }
 
 pub(crate) fn parse(text: &str) -> anyhow::Result<Members> {
-    let mut parser = Parser { rest: text };
-    parser.document().map_err(|error| {
-        let line = text[..text.len() - parser.rest.len()].matches('\n').count() + 1;
-        anyhow!("line {line}: {error}")
-    })
+    let fields = hcl::parse(text, Dialect::Configuration).map(without_places);
+    fields.map_err(|Mistake { at, why }| anyhow!("line {}: {why}", text[..at].matches('\n').count() + 1))
 }
 
-struct Parser<'t> {
-    rest: &'t str,
+fn without_places(fields: Vec<(String, hcl::Value)>) -> Members {
+    fields.into_iter().map(|(name, value)| (name, value.into())).collect()
 }
 
-impl Parser<'_> {
-    fn document(&mut self) -> anyhow::Result<Members> {
-        let is_json = self.takes("{");
-        let members = self.members(is_json, 0)?;
-        self.skip();
-        if !self.rest.is_empty() {
-            bail!("there is text after the end");
+impl From<hcl::Value> for Value {
+    fn from(value: hcl::Value) -> Self {
+        match value.kind {
+            Kind::Null => Self::Word("null".to_owned()),
+            Kind::Flag(flag) => Self::Word(flag.to_string()),
+            Kind::Integer(number) => Self::Word(number.to_string()),
+            Kind::Float(number) => Self::Word(number.to_string()),
+            Kind::Text(text) => Self::Text(text),
+            Kind::List(values) => Self::List(values.into_iter().map(Self::from).collect()),
+            Kind::Object(fields) => Self::Object(without_places(fields)),
         }
-        Ok(members)
-    }
-
-    /// Skips white space, commas and comments.
-    fn skip(&mut self) {
-        loop {
-            self.rest = self.rest.trim_start_matches(|next: char| next.is_whitespace() || next == ',');
-            if self.rest.starts_with('#') || self.rest.starts_with("//") {
-                self.rest = self.rest.split_once('\n').map_or("", |(_, after)| after);
-            } else if let Some((_, after)) = self.rest.strip_prefix("/*").and_then(|inside| inside.split_once("*/")) {
-                self.rest = after;
-            } else {
-                return;
-            }
-        }
-    }
-
-    fn takes(&mut self, token: &str) -> bool {
-        self.skip();
-        let after = self.rest.strip_prefix(token);
-        self.rest = after.unwrap_or(self.rest);
-        after.is_some()
-    }
-
-    fn members(&mut self, is_closed: bool, depth: usize) -> anyhow::Result<Members> {
-        let mut members = Vec::new();
-        loop {
-            self.skip();
-            let is_end = if is_closed { self.takes("}") } else { self.rest.is_empty() };
-            if is_end {
-                return Ok(members);
-            }
-            members.push(self.member(depth)?);
-        }
-    }
-
-    /// Parses `name = value`, `"name": value`, `name { … }` or `name "label" { … }`.
-    fn member(&mut self, depth: usize) -> anyhow::Result<(String, Value)> {
-        if depth > DEPTH_MAX {
-            bail!("blocks are nested too deeply");
-        }
-        let name = if self.takes("\"") { self.quoted()? } else { self.word()? };
-        let value = if self.takes("=") || self.takes(":") || self.rest.starts_with('{') {
-            self.value(depth)?
-        } else {
-            Value::Object(vec![self.member(depth + 1)?])
-        };
-        Ok((name, value))
-    }
-
-    fn value(&mut self, depth: usize) -> anyhow::Result<Value> {
-        if depth > DEPTH_MAX {
-            bail!("lists are nested too deeply");
-        }
-        if self.takes("{") {
-            return self.members(true, depth + 1).map(Value::Object);
-        }
-        if self.takes("<<") {
-            return self.heredoc().map(Value::Text);
-        }
-        if self.takes("\"") {
-            return self.quoted().map(Value::Text);
-        }
-        if !self.takes("[") {
-            return self.word().map(Value::Word);
-        }
-        let mut values = Vec::new();
-        while !self.takes("]") {
-            values.push(self.value(depth + 1)?);
-        }
-        Ok(Value::List(values))
-    }
-
-    fn heredoc(&mut self) -> anyhow::Result<String> {
-        let (marker, body) = self.rest.split_once('\n').unwrap_or((self.rest, ""));
-        let marker = marker.trim().trim_start_matches('-');
-        let mut length = 0;
-        for line in body.split_inclusive('\n') {
-            if line.trim() == marker {
-                self.rest = &body[length + line.len()..];
-                return Ok(body[..length].to_owned());
-            }
-            length += line.len();
-        }
-        bail!("a text that begins with << is not closed")
-    }
-
-    fn word(&mut self) -> anyhow::Result<String> {
-        let is_part = |next: char| next.is_alphanumeric() || matches!(next, '_' | '-' | '+' | '.');
-        let (word, after) = self.rest.split_at(self.rest.find(|next| !is_part(next)).unwrap_or(self.rest.len()));
-        if word.is_empty() {
-            bail!("a name or a value is expected");
-        }
-        self.rest = after;
-        Ok(word.to_owned())
-    }
-
-    fn quoted(&mut self) -> anyhow::Result<String> {
-        let mut characters = self.rest.char_indices();
-        while let Some((at, next)) = characters.next() {
-            match next {
-                '"' => {
-                    let quoted = format!("\"{}\"", self.rest[..at].replace('\t', "\\t"));
-                    self.rest = &self.rest[at + 1..];
-                    return serde_json::from_str(&quoted).map_err(|_| anyhow!("a text has an unknown escape"));
-                }
-                '\\' => _ = characters.next(),
-                '\n' => break,
-                _ => {}
-            }
-        }
-        bail!("a text is not closed")
     }
 }
 
@@ -230,7 +116,7 @@ mod tests {
         let hcl =
             parse("# one\na \"b\" { /* two */ c = [-1, \"x\\\"y\", true,] }, // three\n\"d\" = \"two\\n\"").unwrap();
         assert_eq!(json, hcl);
-        assert_eq!(scalar(&parse("a = <<-END\n x }\n  END\nb = 1").unwrap(), "a"), Some(" x }\n"));
+        assert_eq!(scalar(&parse("a = <<-END\n x }\n  END\nb = 1").unwrap(), "a"), Some("x }\n"));
         assert_eq!(parse(" ").unwrap(), []);
     }
 
@@ -244,13 +130,30 @@ mod tests {
     #[test]
     fn an_error_names_the_line_and_not_the_text() {
         for (text, expected) in [
-            ("a = 1\nb = \"secret", "line 2: a text is not closed"),
-            ("a {\n b = [1", "line 2: a name or a value is expected"),
+            ("a = 1\nb = \"secret", "line 2: a text is not closed: \" is missing"),
+            ("a {\n b = [1", "line 2: a list is not closed: ] is missing"),
             ("{}\n}", "line 2: there is text after the end"),
             (&"a ".repeat(10_000), "line 1: blocks are nested too deeply"),
-            (&format!("a = {}", "[".repeat(10_000)), "line 1: lists are nested too deeply"),
+            (&format!("a = {}", "[".repeat(10_000)), "line 1: blocks are nested too deeply"),
         ] {
             assert_eq!(parse(text).unwrap_err().to_string(), expected);
         }
+    }
+
+    #[test]
+    fn quotes_in_a_variable_do_not_split_an_argument() {
+        let watch = parse(r#"args = ["-c", "cat >${OUT:-"a"}", "\033\x01"]"#).unwrap();
+        assert_eq!(watch[0].1.texts(), ["-c", r#"cat >${OUT:-"a"}"#, "\u{1b}\u{1}"]);
+    }
+
+    #[test]
+    fn mangled_configuration_causes_no_panic() {
+        let samples = [
+            "# ä\na \"b\" { /* c */ d = [-0x1f, 017, 1e3, \"${e \"f\"}\\x41\\101\"] }\ng = <<-END\n  ä\n  END\n",
+            r#"{"a": [{"b": null}], "c": "\ud83d\ude00 ${"}"#,
+        ];
+        crate::mangled::survive(&samples.map(Vec::from), |bytes| {
+            drop(parse(&String::from_utf8_lossy(bytes)).map(|fields| Value::Object(fields).json()));
+        });
     }
 }

@@ -23,6 +23,9 @@ mod hint;
 mod interrupt;
 mod journal;
 mod json;
+#[cfg(test)]
+#[path = "../../daemon/tests/mangled/mod.rs"]
+mod mangled;
 mod output;
 mod path;
 mod prompt;

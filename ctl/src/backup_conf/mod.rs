@@ -208,4 +208,13 @@ mod tests {
         assert!(marked.mistakes[0].contains("byte order mark") && marked.value(BACKUP_TO).is_none());
         assert_eq!(BackupConf::parse(b"# f\xfcr\nKONSUL_BACKUP_TO=/b\r\nKONSUL_BACKUP_TO='/b'\n").mistakes, [""; 0]);
     }
+
+    #[test]
+    fn a_mangled_file_causes_no_panic() {
+        let sample = "# ä\nKONSUL_BACKUP_TO=\"s3://a/\\\"b\"\r\nexport TZ='U C'\nAWS_REGION=--a 'b c' \\\n d # e\n";
+        crate::mangled::survive(&[sample.into(), format!("\u{feff}{sample}").into()], |bytes| {
+            let conf = BackupConf::parse(bytes);
+            conf.variables().for_each(|(name, _)| drop(conf.options(name)));
+        });
+    }
 }

@@ -2,7 +2,9 @@
 //!
 //! There are two groups of types: those of Consul's API (`kv`, `txn`, `session`, `status`, `agent`, `operator`), whose format Consul
 //! defines, and Konsul's own (`batch`, `cluster`, `ca`, `history`, `join_token`, `audit`, `health`, `archive`, `recover`, `problems`,
-//! `key_page`). The programs also share small functions: `text` decodes files that users edit, `time` formats times, `duration` and
+//! `key_page`, `migration`).
+//!
+//! The programs also share small functions: `text` decodes files that users edit, `hcl` parses them, `time` formats times, `duration` and
 //! `quote` use the notation of Go, `epoch` orders recoveries, and `error`, `number` and `sync` are used everywhere. This crate does no I/O
 //! and does not know where values come from.
 
@@ -21,6 +23,7 @@ pub mod duration;
 pub mod epoch;
 pub mod error;
 pub mod event;
+pub mod hcl;
 pub mod headers;
 pub mod health;
 pub mod history;
@@ -28,6 +31,7 @@ pub mod identity;
 pub mod join_token;
 pub mod key_page;
 pub mod kv;
+pub mod migration;
 pub mod number;
 pub mod operator;
 pub mod prepared_query;

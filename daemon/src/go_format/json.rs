@@ -446,4 +446,19 @@ mod tests {
         assert!(seven.number() == Some("7") && seven.string().is_none() && seven.bool().is_none());
         assert!(elements.element().is_none());
     }
+
+    #[test]
+    fn mangled_json_is_refused_or_can_be_read_completely() {
+        fn read(value: Value<'_>) {
+            drop((value.string(), value.bool(), value.number()));
+            if let Some(mut parts) = value.elements() {
+                std::iter::from_fn(|| parts.element()).for_each(read);
+            }
+            if let Some(mut parts) = value.members() {
+                std::iter::from_fn(|| parts.entry()).for_each(|(_, value)| read(value));
+            }
+        }
+        let sample = r#"{"a\n": [1, -2.5e+3, true, null, {}], "ä": {"b": "\ud83d\ude00\u00e4\\\""}}"#;
+        crate::mangled::survive(&[sample.into()], |bytes| drop(parse(bytes).map(read)));
+    }
 }

@@ -426,3 +426,12 @@ fn a_mangled_command_is_applied_whole_or_refused_without_a_panic() {
         }
     });
 }
+
+#[test]
+fn a_mangled_policy_causes_no_panic() {
+    let samples = [
+        "# ä\nkey_prefix \"ä/\\u00e4\\\"\" { policy = \"read\" }, /* b */ acl = \"write\" // c\n",
+        r#"{"service": [{"web": {"policy": "write", "intentions": "read"}}], "operator": "read"}"#,
+    ];
+    survive(&samples.map(Vec::from), |bytes| drop(konsul_state::Rule::parse(&String::from_utf8_lossy(bytes))));
+}

@@ -6,7 +6,7 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
-use proptest::test_runner::{Config, TestRunner};
+use proptest::test_runner::{Config, RngSeed, TestRunner};
 
 /// Number of mangled messages for each decoder.
 const CASES: u32 = 3_000;
@@ -71,7 +71,11 @@ fn varint(mut number: u64) -> Vec<u8> {
 pub(crate) fn survive(samples: &[Vec<u8>], mut decode: impl FnMut(&[u8])) {
     assert!(!samples.is_empty());
     samples.iter().for_each(|sample| decode(sample));
-    let config = Config { cases: CASES, failure_persistence: None, ..Config::default() };
+    let mut config = Config { cases: CASES, failure_persistence: None, ..Config::default() };
+    // A failure can be repeated. `PROPTEST_RNG_SEED` selects other cases.
+    if config.rng_seed == RngSeed::Random {
+        config.rng_seed = RngSeed::Fixed(1);
+    }
     let any_bytes = vec(any::<u8>(), 0..200);
     let mangled = (any::<Index>(), vec(change(), 1..4)).prop_map(|(which, changes)| {
         let mut bytes = samples[which.index(samples.len())].clone();

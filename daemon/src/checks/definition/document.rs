@@ -3,8 +3,9 @@
 
 use super::check::CheckAlone;
 use super::service::ServiceFields;
-use super::{CheckDefinition, Located, ServiceDefinition, Wrong, hcl};
+use super::{CheckDefinition, Located, ServiceDefinition, Wrong};
 use crate::go_format::object::{self, Members, Names, Object};
+use konsul_api::hcl;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use toml::Spanned;
@@ -188,7 +189,7 @@ fn toml_value(to: &mut Converted, value: &Spanned<DeValue<'_>>) -> Result<(), Un
 }
 
 fn of_hcl(text: &str) -> Result<Converted, Unreadable> {
-    let members = hcl::parse(text).map_err(|hcl::Mistake { at, why }| Unreadable {
+    let members = hcl::parse(text, hcl::Dialect::Definitions).map_err(|hcl::Mistake { at, why }| Unreadable {
         line: line_of(text, at),
         why: format!("not valid HCL: {why}"),
     })?;
@@ -328,7 +329,7 @@ mod tests {
             (
                 "hcl",
                 "service \"web\" {\n}\n",
-                "1: not valid HCL: a block `service` has no label; write the name as `name = …`",
+                "1: not valid HCL: this block has no label; write the name as `name = …`",
             ),
             (
                 "hcl",
@@ -374,5 +375,12 @@ mod tests {
         assert_eq!(plain.services, [requested]);
         let refused = parse("hcl", r#"service { name = "a" connect { sidecar_service { port = 1 } } }"#).unwrap_err();
         assert_eq!(refused, "1: Connect is not supported; leave it out");
+    }
+
+    #[test]
+    fn a_mangled_file_causes_no_panic() {
+        for (extension, sample) in [("hcl", HCL), ("json", JSON)] {
+            crate::mangled::survive(&[sample.into()], |bytes| drop(parse(extension, &String::from_utf8_lossy(bytes))));
+        }
     }
 }

@@ -2,7 +2,6 @@
 
 mod check;
 mod document;
-mod hcl;
 mod job;
 mod possible;
 mod service;

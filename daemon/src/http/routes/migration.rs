@@ -19,6 +19,7 @@ use crate::http::servers::AgentContext;
 use crate::raft::Consistency;
 use konsul_api::acl::description_for_way_back;
 use konsul_api::kv::KvEntry;
+use konsul_api::migration::{CheckState, DefinedCheck, DefinedService, Definitions};
 use konsul_api::number::to_u64;
 use konsul_state::{Index, WriteRecord};
 use serde_json::{Map, Value, json};
@@ -205,15 +206,22 @@ async fn definitions(context: AgentContext<'_>, request: &ApiRequest<'_>) -> Api
         let is_in_file = |origin| origin == konsul_state::Origin::File;
         let services = own.services()?;
         let services = services.iter().map(|row| &row.value);
-        let services = services.map(|it| json!({ "Service": agent::described(it), "IsInFile": is_in_file(it.origin) }));
+        let services =
+            services.map(|it| DefinedService { service: agent::described(it), is_in_file: is_in_file(it.origin) });
         let checks = own.checks()?;
-        let checks = checks.iter().map(|row| &row.value).map(|it| {
-            let check = json!({ "CheckID": it.id, "Name": it.name, "Notes": it.notes, "ServiceID": it.service_id,
-                "Status": it.status.word(), "Output": it.output });
-            let job = Job::decode(it.job).map(|job| job.definition());
-            json!({ "Check": check, "ChkType": job, "IsInFile": is_in_file(it.origin) })
+        let checks = checks.iter().map(|row| &row.value).map(|it| DefinedCheck {
+            check: CheckState {
+                id: it.id.to_owned(),
+                name: it.name.to_owned(),
+                notes: it.notes.to_owned(),
+                service_id: it.service_id.to_owned(),
+                status: it.status.word().to_owned(),
+                output: it.output.to_owned(),
+            },
+            job: Job::decode(it.job).map(|job| job.definition()),
+            is_in_file: is_in_file(it.origin),
         });
-        Ok::<_, ChecksError>(json!({ "Services": services.collect::<Value>(), "Checks": checks.collect::<Value>() }))
+        Ok::<_, ChecksError>(Definitions { services: services.collect(), checks: checks.collect() })
     };
-    request.written(context.workers, move || Ok(list()?.to_string().into_bytes())).await
+    request.written(context.workers, move || Ok(json!(list()?).to_string().into_bytes())).await
 }

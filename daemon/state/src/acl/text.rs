@@ -1,4 +1,7 @@
 //! Parses the text of a policy as operators write it for Consul: HCL or JSON, with several blocks on one line, and with or without commas.
+//!
+//! This is not `konsul_api::hcl`, because it runs in the state machine: all versions have to accept and refuse exactly the same texts, or
+//! the states of the servers would differ. A change of this parser needs a new cluster version.
 
 /// The maximum nesting depth. Real policies are less deep; the bound protects against malicious text.
 const DEPTH_MAX: usize = 8;

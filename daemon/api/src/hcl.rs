@@ -1,51 +1,85 @@
 //! Reads HCL version 1 as Consul does: a line may hold several settings, commas between them are optional, and strings are not
-//! interpolated. This parser accepts every name.
+//! interpolated. This parser accepts every name. Its errors never quote the text, which may have secrets.
 
-/// The maximum nesting depth. No definition is this deep; the limit protects against hostile input.
-const DEPTH_MAX: usize = 16;
+/// The maximum nesting depth, which bounds the recursion.
+const DEPTH_MAX: usize = 32;
 
-/// A value with its offset in the text.
-#[derive(Debug, Clone, PartialEq)]
-pub(super) struct Value {
-    pub(super) at: usize,
-    pub(super) kind: Kind,
+/// The forms that a caller accepts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dialect {
+    /// Definitions of services and checks, in which a label or a word without quotes is a mistake.
+    Definitions,
+    /// Configuration and policies that Consul has validated: also labels, JSON, words without quotes, and any use of commas.
+    Configuration,
 }
 
+/// A value with its place.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Kind {
+pub struct Value {
+    /// The offset in the text.
+    pub at: usize,
+    /// The content.
+    pub kind: Kind,
+}
+
+/// The content of a value.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Kind {
+    /// `null`.
     Null,
+    /// `true` or `false`.
     Flag(bool),
+    /// A whole number in any notation.
     Integer(i64),
+    /// Any other finite number.
     Float(f64),
+    /// A string or a heredoc.
     Text(String),
+    /// The elements in their order.
     List(Vec<Value>),
-    /// The members in their order. A name may occur twice.
+    /// The fields in their order. A name may occur twice. A label becomes an object with one field.
     Object(Vec<(String, Value)>),
 }
 
 /// A syntax error.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Mistake {
-    pub(super) at: usize,
-    pub(super) why: String,
+pub struct Mistake {
+    /// The offset in the text.
+    pub at: usize,
+    /// What is wrong there.
+    pub why: &'static str,
 }
 
-/// Parses the whole text and returns its members.
-pub(super) fn parse(text: &str) -> Result<Vec<(String, Value)>, Mistake> {
-    let mut parser = Parser { text, at: 0 };
-    let members = parser.members(None, 0)?;
-    debug_assert_eq!(parser.at, text.len(), "the parser ends with the text");
-    Ok(members)
+/// Parses the whole text and returns its fields.
+pub fn parse(text: &str, dialect: Dialect) -> Result<Vec<(String, Value)>, Mistake> {
+    let is_lenient = dialect == Dialect::Configuration;
+    let read = |has_templates| Parser { text, at: 0, is_lenient, has_templates }.document();
+    // Releases have accepted a `${` that is not closed.
+    read(true).or_else(|mistake| is_lenient.then(|| read(false).ok()).flatten().ok_or(mistake))
 }
 
 struct Parser<'t> {
     text: &'t str,
     at: usize,
+    /// Whether the dialect is [`Dialect::Configuration`].
+    is_lenient: bool,
+    /// Whether `${…}` protects the quotes and backslashes inside it. In JSON it does not.
+    has_templates: bool,
 }
 
 impl Parser<'_> {
-    fn wrong<T>(&self, why: impl Into<String>) -> Result<T, Mistake> {
-        Err(Mistake { at: self.at, why: why.into() })
+    fn document(mut self) -> Result<Vec<(String, Value)>, Mistake> {
+        self.skip()?;
+        let at = self.at;
+        let is_json = self.is_lenient && self.takes("{");
+        self.has_templates &= !is_json;
+        let members = self.members(is_json.then_some(at), 0)?;
+        self.skip()?;
+        if self.rest().is_empty() { Ok(members) } else { self.wrong("there is text after the end") }
+    }
+
+    fn wrong<T>(&self, why: &'static str) -> Result<T, Mistake> {
+        Err(Mistake { at: self.at, why })
     }
 
     fn rest(&self) -> &str {
@@ -64,9 +98,12 @@ impl Parser<'_> {
             let rest = self.rest();
             if rest.starts_with('#') || rest.starts_with("//") {
                 self.at += rest.find('\n').unwrap_or(rest.len());
-            } else if rest.starts_with("/*") {
-                let Some(end) = rest.find("*/") else { return self.wrong("a comment is not closed") };
+            } else if let Some(inside) = rest.strip_prefix("/*") {
+                let end = inside.find("*/").map(|end| end + 2).or_else(|| rest.find("*/"));
+                let Some(end) = end else { return self.wrong("a comment is not closed") };
                 self.at += end + 2;
+            } else if self.is_lenient && rest.starts_with(',') {
+                self.at += 1;
             } else if let Some(first) = rest.chars().next().filter(|first| first.is_whitespace()) {
                 self.at += first.len_utf8();
             } else {
@@ -86,7 +123,7 @@ impl Parser<'_> {
             match opened_at {
                 Some(_) if self.takes("}") => return Ok(members),
                 Some(at) if self.rest().is_empty() => {
-                    return Err(Mistake { at, why: "a block is not closed: } is missing".to_owned() });
+                    return Err(Mistake { at, why: "a block is not closed: } is missing" });
                 }
                 None if self.rest().is_empty() => return Ok(members),
                 Some(_) | None => members.push(self.member(depth)?),
@@ -94,24 +131,28 @@ impl Parser<'_> {
         }
     }
 
-    /// Reads `name = value` or `name { … }`.
+    /// Reads `name = value`, `name { … }` or `name "label" { … }`.
     fn member(&mut self, depth: usize) -> Result<(String, Value), Mistake> {
-        let name = if self.rest().starts_with('"') { self.text()? } else { self.word().to_owned() };
-        if name.is_empty() {
+        if depth > DEPTH_MAX {
+            return self.wrong("blocks are nested too deeply");
+        }
+        let is_quoted = self.rest().starts_with('"');
+        let name = if is_quoted { self.text()? } else { self.word().to_owned() };
+        if name.is_empty() && !(is_quoted && self.is_lenient) {
             return self.wrong("a name is expected");
         }
         self.skip()?;
-        if self.takes("=") || self.takes(":") {
+        if self.takes("=") || self.takes(":") || self.rest().starts_with('{') {
             self.skip()?;
             return Ok((name, self.value(depth)?));
         }
-        if self.rest().starts_with('{') {
-            return Ok((name, self.value(depth)?));
+        if self.is_lenient {
+            return Ok((name, Value { at: self.at, kind: Kind::Object(vec![self.member(depth + 1)?]) }));
         }
         if self.rest().starts_with('"') {
-            return self.wrong(format!("a block `{name}` has no label; write the name as `name = …`"));
+            return self.wrong("this block has no label; write the name as `name = …`");
         }
-        self.wrong(format!("`=` or a block is expected after `{name}`"))
+        self.wrong("`=` or a block is expected after a name")
     }
 
     fn value(&mut self, depth: usize) -> Result<Value, Mistake> {
@@ -141,11 +182,11 @@ impl Parser<'_> {
                 return Ok(elements);
             }
             if self.rest().is_empty() {
-                return Err(Mistake { at: opened_at, why: "a list is not closed: ] is missing".to_owned() });
+                return Err(Mistake { at: opened_at, why: "a list is not closed: ] is missing" });
             }
             elements.push(self.value(depth)?);
             self.skip()?;
-            if !self.takes(",") && !self.rest().starts_with(']') && !self.rest().is_empty() {
+            if !self.is_lenient && !self.takes(",") && !self.rest().starts_with(']') && !self.rest().is_empty() {
                 return self.wrong("a comma is expected between the elements of a list");
             }
         }
@@ -172,17 +213,18 @@ impl Parser<'_> {
         let is_number = word.trim_start_matches(['-', '+']).starts_with(|c: char| c.is_ascii_digit());
         let number = if is_number { number(&word) } else { None };
         let why = "expressions are not supported; write the value itself";
-        number.ok_or_else(|| Mistake { at, why: why.to_owned() })
+        let bare = (self.is_lenient && !word.is_empty()).then_some(Kind::Text(word));
+        number.or(bare).ok_or(Mistake { at, why })
     }
 
     /// Reads a quoted string. `${…}` stays as it is, with the quotes inside it, because scripts use it.
     fn text(&mut self) -> Result<String, Mistake> {
         let begin = self.at;
-        let endless = || Mistake { at: begin, why: "a text is not closed: \" is missing".to_owned() };
+        let endless = || Mistake { at: begin, why: "a text is not closed: \" is missing" };
         self.at += 1;
         let mut text = String::new();
         loop {
-            if self.rest().starts_with("${") {
+            if self.has_templates && self.rest().starts_with("${") {
                 let length = enclosed(self.rest()).ok_or_else(endless)?;
                 text.push_str(&self.rest()[..length]);
                 self.at += length;
@@ -199,6 +241,10 @@ impl Parser<'_> {
     }
 
     fn escaped(&mut self) -> Result<char, Mistake> {
+        if let Some(character) = surrogate_pair(self.rest()) {
+            self.at += r"ud83d\ude00".len();
+            return Ok(character);
+        }
         let first = self.rest().chars().next().unwrap_or('\n');
         let (radix, digits) = match first {
             'x' => (16, 1..3),
@@ -233,13 +279,17 @@ impl Parser<'_> {
         let begin = self.at;
         self.at += 2;
         let is_indented = self.takes("-");
-        let name = self.word().to_owned();
+        let name = if self.is_lenient {
+            self.rest().lines().next().unwrap_or_default().trim().trim_start_matches('-').to_owned()
+        } else {
+            self.word().to_owned()
+        };
         let line_end = self.rest().find('\n').unwrap_or_else(|| self.rest().len());
         let mut lines: Vec<&str> = Vec::new();
         let mut at = self.at + line_end + 1;
         while let Some(rest) = self.text.get(at..).filter(|rest| !rest.is_empty()) {
             let line = rest.split_inclusive('\n').next().unwrap_or_default();
-            if !name.is_empty() && line.trim() == name {
+            if (self.is_lenient || !name.is_empty()) && line.trim() == name {
                 let indent = |line: &&str| line.len() - line.trim_start_matches([' ', '\t']).len();
                 let common = lines.iter().filter(|line| !line.trim().is_empty()).map(indent).min().unwrap_or(0);
                 let cut = if is_indented { common } else { 0 };
@@ -250,8 +300,15 @@ impl Parser<'_> {
             lines.push(line);
             at += line.len();
         }
-        Err(Mistake { at: begin, why: format!("a text is not closed: a line with only {name:?} is missing") })
+        Err(Mistake { at: begin, why: "a text is not closed: a line with only the name after << is missing" })
     }
+}
+
+/// Reads a character that JSON writes as two escapes. The text begins after the first backslash.
+fn surrogate_pair(text: &str) -> Option<char> {
+    let (high, low) = text.strip_prefix('u')?.get(..10)?.split_once("\\u")?;
+    let units = [u16::from_str_radix(high, 16).ok()?, u16::from_str_radix(low, 16).ok()?];
+    char::decode_utf16(units).next()?.ok().filter(|character| character.len_utf16() == 2)
 }
 
 /// Returns the length of `${…}` with its content, or `None` if it is not closed.
@@ -271,7 +328,7 @@ fn enclosed(text: &str) -> Option<usize> {
 /// Reads decimal, hexadecimal and octal numbers. A whole number may be written as `80.0` or `8e1`.
 fn number(word: &str) -> Option<Kind> {
     let (sign, digits) = word.strip_prefix('-').map_or((1, word), |digits| (-1, digits));
-    let of_radix = |digits, radix| i64::from_str_radix(digits, radix).ok().map(|number| Kind::Integer(sign * number));
+    let of_radix = |digits, radix| i64::from_str_radix(digits, radix).ok()?.checked_mul(sign).map(Kind::Integer);
     if let Some(digits) = digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X")) {
         return of_radix(digits, 16);
     }
@@ -309,6 +366,7 @@ mod tests {
             (r#""%{http_code} $${p} %%{x} $p""#, r#""%{http_code} $${p} %%{x} $p""#),
             (r#""${a "b" {c}}""#, r#""${a \"b\" {c}}""#),
             (r#""\t\n\"\\\u00e4\x41\101""#, r#""\t\n\"\\äAA""#),
+            (r#""\ud83d\ude00\u0041\u0042""#, r#""\ud83d\ude00AB""#),
             ("0x51", "81"),
             ("0121", "81"),
             ("81.0", "81"),
@@ -321,8 +379,10 @@ mod tests {
             ("{ a = 1, \"b c\" = 2 d: 3 }", r#"{"a": 1, "b c": 2, "d": 3}"#),
         ];
         for (hcl, json) in table {
-            let members = parse(&format!("v = {hcl}")).unwrap();
-            assert_eq!(plain(&members[0].1), serde_json::from_str::<serde_json::Value>(json).unwrap(), "{hcl}");
+            for dialect in [Dialect::Definitions, Dialect::Configuration] {
+                let members = parse(&format!("v = {hcl}"), dialect).unwrap();
+                assert_eq!(plain(&members[0].1), serde_json::from_str::<serde_json::Value>(json).unwrap(), "{hcl}");
+            }
         }
     }
 
@@ -334,15 +394,30 @@ mod tests {
             ("a = \"x\ny\"", 4, "a text is not closed"),
             ("a = var.b", 4, "expressions are not supported"),
             ("a \"b\" {}", 2, "has no label"),
+            ("a = --9223372036854775808", 4, "expressions are not supported"),
             ("a }", 2, "`=` or a block"),
             ("a = 1 }", 6, "a name is expected"),
             ("a = <<EOF\nx", 4, "a line with only"),
             ("a = \"\\", 6, "an unknown escape"),
         ];
         for (text, at, why) in table {
-            let mistake = parse(text).unwrap_err();
+            let mistake = parse(text, Dialect::Definitions).unwrap_err();
             assert!(mistake.at == at && mistake.why.contains(why), "{text}: {mistake:?}");
         }
-        assert!(parse(&"a {".repeat(1000)).unwrap_err().why.contains("too deeply"));
+        assert!(parse(&"a {".repeat(1000), Dialect::Definitions).unwrap_err().why.contains("too deeply"));
+    }
+
+    #[test]
+    fn configuration_has_labels_and_json() {
+        for (text, json) in [
+            (r#"key_prefix "" b { c = d }"#, r#"{"key_prefix":{"":{"b":{"c":"d"}}}}"#),
+            (r#"/*/ c */ {"a": "${\"}", "b": "${"}"#, r#"{"a":"${\"}","b":"${"}"#),
+            (r#"a { b = "${" }"#, r#"{"a":{"b":"${"}}"#),
+            (",,a = [1 2,,] b = 10s", r#"{"a":[1,2],"b":"10s"}"#),
+            ("a = << THE END\nx\nTHE END", r#"{"a":"x\n"}"#),
+        ] {
+            let kind = Kind::Object(parse(text, Dialect::Configuration).unwrap());
+            assert_eq!(plain(&Value { at: 0, kind }).to_string(), json);
+        }
     }
 }
