@@ -22,7 +22,7 @@ use serde_json::json;
 const ANONYMOUS_POLICY: &str = "anonymous-discovery";
 /// DNS, HAProxy and Prometheus send no token.
 const ANONYMOUS_RULES: &str = "node_prefix \"\" { policy = \"read\" }\nservice_prefix \"\" { policy = \"read\" }\n";
-const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
+pub(crate) const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
 
 /// `konsulctl acl …`.
 #[derive(Debug, clap::Subcommand)]

@@ -2,8 +2,8 @@
 
 use super::{
     consul::raft::Raft,
-    copy::{Scope, ToConsul, ToKonsul},
-    host::Installation,
+    copy::{Scope, ToConsul, ToKonsul, dns_tokens},
+    host::{Installation, removal},
     record::{self, Progress, Record, Report, Reports, State},
     seam::{ClusterCopy, ClusterEffects, Target},
 };
@@ -68,12 +68,16 @@ impl ClusterEffects for LiveCluster<'_> {
         let mut mirror = Mirror::default();
         loop {
             let consul = self.host.consul(Target::Owner, state.token(&self.konsul.client).await?);
-            // Hosts name these tokens themselves, so they count only after an attempt has shown the operator where they differ.
+            // These tokens count only after an attempt has shown the operator where they differ.
             let reports = self.prepared().await?.into_iter().filter(|_| state.attempt > 0);
-            let dns_tokens = reports.map(|(name, report)| (name, report.dns_token)).collect();
+            let dns_tokens = dns_tokens(&reports.collect(), &consul).await?;
             mirror.copy_to_konsul(&consul, self.konsul, &dns_tokens).await?;
             sleep(ACCESS_CONTROL_INTERVAL).await;
         }
+    }
+
+    async fn delete_tokens_of_removed_hosts(&self) -> anyhow::Result<()> {
+        removal::delete_tokens_of_removed_hosts(&self.konsul.client).await
     }
 
     async fn copy_to_konsul(&self, state: State, hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy> {

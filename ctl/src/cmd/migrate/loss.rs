@@ -69,6 +69,14 @@ pub(crate) enum LossKind {
     Catalog,
     /// Tokens, policies, roles and auth methods
     Acl,
+    /// DNS queries that the two systems answer differently
+    DnsAnswers,
+    /// Reads over HTTP to which the two systems respond differently
+    Responses,
+    /// Permissions that a client has in only one of the two systems
+    Permissions,
+    /// Requests whose responses could not be compared
+    NotCompared,
     /// Losses that a host with another version of Konsul has found
     #[serde(other)]
     Other,

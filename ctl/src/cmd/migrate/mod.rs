@@ -5,6 +5,7 @@
 
 mod cancel;
 mod cluster;
+mod compare;
 mod consul;
 mod copy;
 mod finish;

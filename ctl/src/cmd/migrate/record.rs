@@ -2,6 +2,7 @@
 
 use super::loss::{LossKind, Losses};
 use crate::{
+    checksum::short_hash,
     client::{ApiRequest, Client},
     exit::unmet,
     json::text,
@@ -78,6 +79,15 @@ impl Step {
     }
 }
 
+/// The losses that the operator has accepted for one attempt.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Consent {
+    /// Whether the operator has accepted losses of all kinds.
+    pub(super) accepts_losses: bool,
+    pub(super) accepted_kinds: BTreeSet<LossKind>,
+}
+
 /// The state of the move. Every change is conditional, so an attempt either succeeds or fails for all hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -91,11 +101,12 @@ pub(crate) struct State {
     pub(super) accessor: Option<String>,
     /// Whether Consul has a single server, whose majority cannot be taken.
     pub(super) has_one_server: bool,
+    /// The index of Consul before the first copy. The comparison ignores what clients have changed later.
+    pub(super) copied_index: u64,
     /// The hosts that do not take part.
     pub(super) without: BTreeSet<String>,
-    /// Whether the operator has accepted losses of all kinds.
-    pub(super) accepts_losses: bool,
-    pub(super) accepted_kinds: BTreeSet<LossKind>,
+    #[serde(flatten)]
+    pub(super) consent: Consent,
     /// What the attempt leaves behind, or would have left behind.
     #[serde(flatten)]
     pub(super) losses: Losses,
@@ -162,6 +173,8 @@ pub(crate) struct Report {
     pub(super) losses: Losses,
     /// The accessor of the token with which its agent of Consul answers DNS queries.
     pub(super) dns_token: Option<String>,
+    /// Its [`proof_of_token`].
+    pub(super) dns_token_proof: Option<String>,
     /// The Raft term that its server of Consul had when it was ended.
     pub(super) term: Option<u64>,
     /// Its [`PROTOCOL_VERSION`].
@@ -187,6 +200,11 @@ impl Report {
         ensure!(konsul.json::<bool>(&request).await?, "another process reports for this host");
         Ok(())
     }
+}
+
+/// Returns a text that shows that this host has the secret, and does not reveal it.
+pub(super) fn proof_of_token(host: &str, secret: &str) -> String {
+    short_hash(&format!("DNS token of {host}: {secret}"), 64)
 }
 
 /// Returns the names of the servers and agents of Konsul.
@@ -271,7 +289,7 @@ impl State {
     }
 
     pub(super) fn accepts(&self, kind: LossKind) -> bool {
-        self.accepts_losses || self.accepted_kinds.contains(&kind)
+        self.consent.accepts_losses || self.consent.accepted_kinds.contains(&kind)
     }
 
     /// Returns the state that begins another attempt with this step.

@@ -201,8 +201,10 @@ async fn request(
 ) -> anyhow::Result<()> {
     record.state = State {
         without: options.without.iter().cloned().collect(),
-        accepts_losses: options.accept_losses.as_ref().is_some_and(Vec::is_empty),
-        accepted_kinds: options.accept_losses.iter().flatten().copied().collect(),
+        consent: record::Consent {
+            accepts_losses: options.accept_losses.as_ref().is_some_and(Vec::is_empty),
+            accepted_kinds: options.accept_losses.iter().flatten().copied().collect(),
+        },
         ..record.state.next_attempt(step, coordinator)
     };
     if record.write(konsul).await? { Ok(()) } else { Err(unmet("another command has just begun an attempt")) }

@@ -157,6 +157,8 @@ pub(super) trait ClusterEffects {
     async fn raft(&self, target: Target, state: &State) -> anyhow::Result<Raft>;
     /// Keeps the access control of Konsul equal to that of Consul. Returns only after a failure.
     async fn follow_access_control(&self, state: &State) -> anyhow::Result<()>;
+    /// Deletes the tokens that `back` has given to hosts that are no longer in the cluster.
+    async fn delete_tokens_of_removed_hosts(&self) -> anyhow::Result<()>;
     async fn copy_to_konsul(&self, state: State, hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy>;
     async fn copy_to_consul(&self, state: State, hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy>;
 }

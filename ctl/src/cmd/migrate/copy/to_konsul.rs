@@ -1,6 +1,6 @@
 //! Copies the cluster of Consul to Konsul.
 
-use super::{keys, scope::Scope};
+use super::{dns_tokens::dns_tokens, keys, scope::Scope};
 use crate::{
     client::{ApiRequest, Client},
     cmd::{
@@ -69,7 +69,7 @@ impl<'c> ToKonsul<'c> {
 
 impl ClusterCopy for ToKonsul<'_> {
     async fn check(&mut self, reports: &Reports) -> anyhow::Result<Losses> {
-        self.dns_tokens = reports.iter().map(|(name, report)| (name.clone(), report.dns_token.clone())).collect();
+        self.dns_tokens = dns_tokens(reports, &self.scope.consul(Target::Owner)).await?;
         let consul = &self.scope.consul(Target::Owner);
         let konsul = &self.scope.konsul.client;
         ensure!(

@@ -1,6 +1,6 @@
 //! What `prepare` has learned about Consul on this host. It is stored, because Consul does not run after the switch.
 
-use super::{ports::Port, system};
+use super::{konsul_toml::DEFAULT_TOKEN, ports::Port, system};
 use crate::{
     client::Client,
     cmd::migrate::{
@@ -9,7 +9,7 @@ use crate::{
             process,
         },
         loss::Losses,
-        record::{PROTOCOL_VERSION, Report},
+        record::{PROTOCOL_VERSION, Report, proof_of_token},
         seam::Target,
     },
     exit::unmet,
@@ -108,12 +108,22 @@ impl Installation {
         }
     }
 
+    /// Returns the secret of the token with which the agent answers DNS queries.
+    pub(super) fn dns_secret(&self) -> Option<String> {
+        self.dns_token.as_ref()?;
+        match configuration::text(&self.service.configuration(), "acl.tokens.dns") {
+            Some((secret, _)) if !secret.is_empty() => Some(secret.to_owned()),
+            Some(_) | None => Some(fs::read_to_string(DEFAULT_TOKEN).ok()?.trim().to_owned()),
+        }
+    }
+
     /// Returns the part of this host's report that does not depend on the step.
     pub(crate) fn report(&self) -> Report {
         Report {
             version: PROTOCOL_VERSION,
             is_server: self.is_server,
             dns_token: self.dns_token.clone(),
+            dns_token_proof: self.dns_secret().map(|secret| proof_of_token(&self.name, &secret)),
             ..Report::default()
         }
     }

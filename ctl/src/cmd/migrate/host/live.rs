@@ -1,6 +1,7 @@
 //! The effects of the protocol on the real host.
 
 use super::{
+    comparison,
     dependencies::Takeover,
     forgotten, initial_status,
     installation::Installation,
@@ -127,7 +128,8 @@ impl HostEffects for LiveHost<'_> {
         let Self { host, konsul, .. } = *self;
         let mut losses = Losses::default();
         match task {
-            Task::CheckSetup | Task::Compare => ensure!(
+            Task::Compare => losses = Box::pin(comparison::run(host, konsul, state)).await?,
+            Task::CheckSetup => ensure!(
                 !self.has_setup_changed().await?,
                 "the configuration of Consul has changed, or Konsul was upgraded; run `sudo konsulctl migrate prepare` there again"
             ),

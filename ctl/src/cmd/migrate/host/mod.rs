@@ -1,5 +1,6 @@
 //! The part of the move that each host carries out for itself.
 
+mod comparison;
 mod dependencies;
 mod forgotten;
 mod initial_status;

@@ -61,6 +61,18 @@ pub(super) async fn delete_tokens(konsul: &Client) -> anyhow::Result<()> {
     let hosts = record::reports(konsul).await?.into_keys();
     let own: Vec<String> =
         hosts.map(|name| description_for_way_back(&name)).chain([TOKEN_DESCRIPTION.into()]).collect();
+    delete_described(&own, konsul).await
+}
+
+pub(crate) async fn delete_tokens_of_removed_hosts(konsul: &Client) -> anyhow::Result<()> {
+    let hosts = record::reports(konsul).await?.into_keys();
+    let joined = record::joined(konsul).await?;
+    let own: Vec<String> =
+        hosts.filter(|name| !joined.contains(name)).map(|name| description_for_way_back(&name)).collect();
+    if own.is_empty() { Ok(()) } else { delete_described(&own, konsul).await }
+}
+
+async fn delete_described(own: &[String], konsul: &Client) -> anyhow::Result<()> {
     for (list, kind, id) in [("tokens", "token", "AccessorID"), ("policies", "policy", "ID")] {
         let all: Vec<Value> = match konsul.get(format!("/v1/acl/{list}")).await {
             // Access control is off.

@@ -24,6 +24,8 @@ pub(super) async fn switch(mut coordinator: Coordinator<'_, impl ClusterEffects>
     let cluster = coordinator.cluster;
     let mut copy = cluster.copy_to_konsul(coordinator.state.clone(), coordinator.hosts.clone()).await?;
     let reports = coordinator.confirmed(READY_TIMEOUT).await?;
+    let copied_index = cluster.raft(Target::Owner, &coordinator.state).await?.applied_index;
+    coordinator.update(|state| state.copied_index = copied_index).await?;
     coordinator.losses.merge(&Box::pin(copy.check(&reports)).await?);
     let began = Instant::now();
     coordinator.losses.merge(&Box::pin(copy.first_pass()).await?);

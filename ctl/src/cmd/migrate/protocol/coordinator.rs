@@ -55,7 +55,7 @@ impl<'c, C: ClusterEffects> Coordinator<'c, C> {
         Ok(Self { state: state.clone(), cluster, hosts: hosts.collect(), losses: Losses::default() })
     }
 
-    async fn update(&self, change: impl Fn(&mut State)) -> anyhow::Result<()> {
+    pub(super) async fn update(&self, change: impl Fn(&mut State)) -> anyhow::Result<()> {
         ensure!(update(self.state.attempt, self.cluster, change).await?, "another server has ended the attempt");
         Ok(())
     }

@@ -43,6 +43,9 @@ pub(super) async fn run(cluster: &impl ClusterEffects) -> Infallible {
         } else if state.step.is_of_attempt() && since.elapsed() > SILENCE_MAX {
             fail(state, format!("{}, which coordinated it, has not responded for {SILENCE_MAX:?}", state.coordinator));
             cluster.write_record(&record).await.ok();
+        } else if state.step == Step::Switched && state.accessor.is_some() && !state.is_finished() {
+            // Konsul may be restarting. The next round repeats this.
+            Box::pin(cluster.delete_tokens_of_removed_hosts()).await.ok();
         } else if state.step == Step::Prepared && is_coordinator && state.accessor.is_some() {
             tokio::select! {
                 biased;

@@ -17,6 +17,8 @@ use std::{
 };
 use tokio::{sync::Notify, time::timeout};
 
+type EventFilter = fn(Event) -> bool;
+
 /// Lets each other host take one effect.
 async fn take_turns() {
     let mut has_waited = false;
@@ -64,7 +66,7 @@ pub(super) struct Simulation {
     /// The effects since the countdown began, each with its host.
     pub(super) trace: RefCell<Vec<(usize, Event)>>,
     /// A planted bug: these effects are silently left out.
-    pub(super) omits: Cell<Option<fn(Event) -> bool>>,
+    pub(super) omits: Cell<Option<EventFilter>>,
     /// Whether the next last pass finds a loss, so that the attempt fails as late as possible. The countdown waits for that.
     pub(super) has_late_loss: Cell<bool>,
     /// For each host: ends its process.
@@ -238,6 +240,10 @@ impl ClusterEffects for Node<'_> {
             applied_index: index,
             is_settled: true,
         })
+    }
+
+    async fn delete_tokens_of_removed_hosts(&self) -> anyhow::Result<()> {
+        Ok(())
     }
 
     async fn follow_access_control(&self, _state: &State) -> anyhow::Result<()> {

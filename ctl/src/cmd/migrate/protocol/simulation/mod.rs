@@ -8,7 +8,7 @@ mod world;
 
 use crate::cmd::migrate::{
     loss::LossKind,
-    record::{Progress, Report, State, Step},
+    record::{Consent, Progress, Report, State, Step},
     seam::{Effect, Marker},
 };
 use effects::{Event, Fault, Node, Simulation};
@@ -123,7 +123,7 @@ impl Simulation {
             let first = if goal == Step::Switched { Step::Copying } else { Step::StartingConsul };
             world.record.state = State {
                 has_one_server: world.servers(System::Consul).count() == 1,
-                accepted_kinds: accepted.iter().copied().collect(),
+                consent: Consent { accepts_losses: false, accepted_kinds: accepted.iter().copied().collect() },
                 ..world.record.state.next_attempt(first, &world.hosts[world.leader].name)
             };
             world.record.index += 1;

@@ -1,0 +1,124 @@
+//! Finds out whether clients have changed the subject of a request after the first copy. The last copy removes such a difference.
+//!
+//! Consul reports the index of a service even to a client that may not read it. So an agent needs no token for this.
+
+use super::{
+    dns::Subject,
+    http::Read,
+    observation::Difference,
+    requests::Content,
+    scope::Scope,
+    tokens::{Caller, Lists},
+};
+use crate::{
+    client::{ApiRequest, Client},
+    json::{elements, text},
+    path::Path,
+};
+use hyper::StatusCode;
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// Created after the responses of a round, so that it knows each change that they show.
+pub(super) struct Changes<'s> {
+    scope: &'s Scope<'s>,
+    services: BTreeMap<String, bool>,
+    /// Those of Consul and of Konsul.
+    lists: Option<[Lists; 2]>,
+}
+
+impl<'s> Changes<'s> {
+    pub(super) fn new(scope: &'s Scope<'s>) -> Self {
+        Self { scope, services: BTreeMap::new(), lists: None }
+    }
+
+    pub(super) async fn explain(&mut self, content: &Content, difference: &Difference) -> anyhow::Result<bool> {
+        match content {
+            Content::Dns(lookup) => match &lookup.subject {
+                Subject::Service(name) => self.has_service_changed(name).await,
+                Subject::Query(name) => self.has_query_changed(name).await,
+                Subject::OwnNode(_) | Subject::Foreign => Ok(false),
+            },
+            Content::Http(Read::Headers | Read::ForeignHost | Read::WithoutCertificate, _) => Ok(false),
+            Content::Http(_, caller) if self.has_token_changed(caller).await? => Ok(true),
+            Content::Http(read, _) => match (read, &difference.item) {
+                (Read::Services, Some(name)) | (Read::Instances(name), Some(_)) => self.has_service_changed(name).await,
+                // Sessions are not copied yet, and some take their keys with them.
+                (Read::Key(_), Some(_)) => Ok(self
+                    .unchanged(&self.scope.consul, read.path())
+                    .await?
+                    .is_none_or(|all| all.iter().any(|it| !text(it, "Session").is_empty()))),
+                _independent_of_data => Ok(false),
+            },
+        }
+    }
+
+    /// Returns a list of Consul, unless it has changed after the copy.
+    async fn unchanged(&self, consul: &Client, path: Path) -> anyhow::Result<Option<Vec<Value>>> {
+        let response = Box::pin(consul.ask_or(&ApiRequest::get(path), StatusCode::NOT_FOUND)).await?;
+        let has_changed = response.index() > Some(self.scope.copied_index);
+        Ok(Some(response.list().await?).filter(|_| !has_changed))
+    }
+
+    async fn has_service_changed(&mut self, name: &str) -> anyhow::Result<bool> {
+        if let Some(known) = self.services.get(name) {
+            return Ok(*known);
+        }
+        let path = Read::Instances(name.to_owned()).path();
+        let has_changed = match self.unchanged(&self.scope.dns.consul, path.clone()).await? {
+            Some(in_consul) => has_health_changed(&in_consul, &Box::pin(self.scope.dns.konsul.list(path)).await?),
+            None => true,
+        };
+        self.services.insert(name.to_owned(), has_changed);
+        Ok(has_changed)
+    }
+
+    async fn has_query_changed(&mut self, name: &str) -> anyhow::Result<bool> {
+        let query = match Box::pin(self.scope.dns.consul.get::<Value>(format!("/v1/query/{name}/explain"))).await {
+            Err(error) if error.status() == Some(404) => return Ok(true),
+            explained => explained?["Query"].take(),
+        };
+        let index = query["RaftIndex"]["ModifyIndex"].as_u64().max(query["ModifyIndex"].as_u64());
+        Ok(index > Some(self.scope.copied_index)
+            || self.has_service_changed(text(&query["Service"], "Service")).await?)
+    }
+
+    /// An agent cannot read policies. After a change of its default token's, the operator has to repeat the switch.
+    async fn has_token_changed(&mut self, caller: &Caller) -> anyhow::Result<bool> {
+        let scope = self.scope;
+        let Some(accessor) = caller.accessor.as_ref().filter(|_| scope.is_server) else { return Ok(false) };
+        let [consul, konsul] = match &mut self.lists {
+            Some(lists) => lists,
+            unread => {
+                unread.insert([Box::pin(Lists::read(&scope.consul)).await?, Box::pin(Lists::read(scope.konsul)).await?])
+            }
+        };
+        Ok(consul.has_changed(accessor, konsul, scope.copied_index))
+    }
+}
+
+/// Returns whether Konsul has run a check with a new result before Consul. The step before has named the checks that disagreed then.
+fn has_health_changed(in_consul: &[Value], in_konsul: &[Value]) -> bool {
+    fn statuses(instances: &[Value]) -> BTreeMap<[&str; 2], &str> {
+        let checks = instances.iter().flat_map(|instance| elements(instance, "Checks"));
+        checks.map(|check| ([text(check, "Node"), text(check, "CheckID")], text(check, "Status"))).collect()
+    }
+    let known = statuses(in_consul);
+    statuses(in_konsul).iter().any(|(check, status)| known.get(check).is_some_and(|known| known != status))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_flapping_check_explains_a_difference_and_a_missing_instance_does_not() {
+        let instance = |status: &str| [json!({ "Checks": [{ "Node": "n1", "CheckID": "up", "Status": status }] })];
+        assert!(has_health_changed(&instance("passing"), &instance("critical")));
+        assert!(has_health_changed(&instance("critical"), &instance("passing")));
+        assert!(!has_health_changed(&instance("warning"), &instance("warning")));
+        assert!(!has_health_changed(&instance("passing"), &[]));
+        assert!(!has_health_changed(&[], &instance("passing")));
+    }
+}

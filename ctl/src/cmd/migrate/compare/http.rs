@@ -1,0 +1,225 @@
+//! Sends an HTTP request that changes nothing, and reduces the response to what a client relies on.
+
+use super::{
+    observation::Observation,
+    scope::Endpoint,
+    tokens::{Caller, Permission},
+};
+use crate::{
+    connection::{self, Driver, Stream},
+    json::text,
+    path::Path,
+    tls,
+};
+use anyhow::ensure;
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use hyper::{HeaderMap, Method, Request, StatusCode, client::conn::http1::SendRequest, header::HOST};
+use konsul_api::headers::TOKEN;
+use serde_json::Value;
+use std::{
+    collections::HashMap,
+    fmt,
+    net::{IpAddr, SocketAddr},
+};
+use tokio::net::TcpSocket;
+
+const SECRET_HEADER: &str = "x-konsul-comparison";
+/// A reverse proxy on the host forwards such a name.
+const FOREIGN_HOST: &str = "consul.example.com";
+/// The beginnings of the headers that the systems send by themselves.
+const OWN_HEADERS: [&str; 7] =
+    ["x-consul-", "content-length", "content-type", "date", "vary", "connection", "transfer-"];
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Read {
+    /// Only the status counts, because the content describes the system itself, or is not copied yet.
+    Status(&'static str),
+    Headers,
+    ForeignHost,
+    WithoutCertificate,
+    Services,
+    Instances(String),
+    OwnNode(String),
+    Key(String),
+    /// Only the permission counts. The systems filter prefixes differently.
+    Prefix(String),
+    Permissions(Vec<Permission>),
+}
+
+impl fmt::Display for Read {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ForeignHost => write!(formatter, "a request for the host name {FOREIGN_HOST}"),
+            Self::WithoutCertificate => formatter.write_str("HTTPS without a client certificate"),
+            Self::OwnNode(_) => formatter.write_str("GET /v1/catalog/node/HOST"),
+            Self::Permissions(_) => formatter.write_str("permissions"),
+            _plain => write!(formatter, "GET {}", self.path().as_str()),
+        }
+    }
+}
+
+impl Read {
+    pub(super) fn path(&self) -> Path {
+        match self {
+            Self::Status(path) => Path::new(path),
+            Self::Headers | Self::ForeignHost | Self::WithoutCertificate => Path::new("/v1/status/leader"),
+            Self::Services => Path::new("/v1/catalog/services"),
+            Self::Instances(name) => Path::below("/v1/health/service/", name),
+            Self::OwnNode(name) => Path::below("/v1/catalog/node/", name),
+            Self::Key(key) => Path::kv(key),
+            Self::Prefix(prefix) => Path::kv(prefix).flag("keys", true).with("separator", "/"),
+            Self::Permissions(_) => Path::new("/v1/internal/acl/authorize"),
+        }
+    }
+
+    fn observe(&self, status: StatusCode, headers: &HeaderMap, body: &[u8]) -> anyhow::Result<Observation> {
+        // A missing key is a matter of the data, which clients change. A refusal is not.
+        let is_absent = status == StatusCode::NOT_FOUND && matches!(self, Self::Key(_) | Self::Prefix(_));
+        if status != StatusCode::OK && !is_absent {
+            return Ok(Observation::of(format!("status {}", status.as_u16())));
+        }
+        let mut seen = Observation::of("served");
+        let json = || serde_json::from_slice::<Value>(body);
+        match self {
+            Self::Status(_) | Self::ForeignHost | Self::WithoutCertificate | Self::Prefix(_) => {}
+            Self::Headers => {
+                let added = headers.keys().filter(|name| !OWN_HEADERS.iter().any(|own| name.as_str().starts_with(own)));
+                seen.list(added.map(|name| format!("the header {name}")));
+            }
+            Self::Services => seen.list(json()?.as_object().into_iter().flatten().map(|(name, _)| name.clone())),
+            Self::Instances(_) => seen.list(json()?.as_array().into_iter().flatten().map(instance)),
+            Self::OwnNode(_) => seen.list(json()?["Node"]["Address"].as_str().map(|_| "the host".to_owned())),
+            Self::Key(_) if is_absent => {}
+            Self::Key(_) => {
+                let entry = &json()?[0];
+                seen.list(["the key".to_owned()]);
+                seen.secret = Some(format!("{} {}", entry["Flags"], text(entry, "Value")));
+            }
+            Self::Permissions(asked) => {
+                let verdicts: Vec<Value> = serde_json::from_slice(body)?;
+                let verdicts = verdicts.iter().map(|it| if it["Allow"] == true { "allowed" } else { "denied" });
+                seen.items.extend(asked.iter().map(ToString::to_string).zip(verdicts.map(str::to_owned)));
+            }
+        }
+        Ok(seen)
+    }
+}
+
+fn instance(entry: &Value) -> String {
+    let service = &entry["Service"];
+    let owner = if text(service, "Address").is_empty() { &entry["Node"] } else { service };
+    format!("{} at {}:{}", text(service, "ID"), text(owner, "Address"), service["Port"].as_u64().unwrap_or(0))
+}
+
+type Connection = (SendRequest<Full<Bytes>>, Driver);
+
+/// The idle connections to one system.
+#[derive(Default)]
+pub(super) struct Connections(HashMap<(SocketAddr, Option<IpAddr>), Connection>);
+
+impl Connections {
+    pub(super) async fn send(
+        &mut self,
+        read: &Read,
+        caller: &Caller,
+        endpoint: &Endpoint,
+    ) -> anyhow::Result<Observation> {
+        if *read == Read::WithoutCertificate {
+            let is_refused = Box::pin(tls::needs_certificate(endpoint.address)).await?;
+            return Ok(Observation::of(if is_refused { "refused" } else { "served" }));
+        }
+        let key = (endpoint.address, endpoint.source);
+        let mut connection = match self.0.remove(&key).filter(|(sender, _)| !sender.is_closed()) {
+            Some(idle) => idle,
+            None => connect(endpoint).await?,
+        };
+        let observation = exchange(&mut connection, read, caller, endpoint).await?;
+        self.0.insert(key, connection);
+        Ok(observation)
+    }
+}
+
+async fn connect(endpoint: &Endpoint) -> anyhow::Result<Connection> {
+    let address = endpoint.address;
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    if let Some(source) = endpoint.source {
+        socket.bind(SocketAddr::new(source, 0))?;
+    }
+    // Twice, because the port may change hands in between.
+    ensure!((endpoint.owns)(address), "another process has {address}");
+    let stream = socket.connect(address).await?;
+    ensure!((endpoint.owns)(address), "another process has {address}");
+    stream.set_nodelay(true)?;
+    let stream: Stream = if endpoint.is_encrypted {
+        Box::new(Box::pin(tls::connect(&address.ip().to_string(), stream)).await?)
+    } else {
+        Box::new(stream)
+    };
+    Ok(connection::begin(stream).await?)
+}
+
+async fn exchange(
+    (sender, _): &mut Connection,
+    read: &Read,
+    caller: &Caller,
+    endpoint: &Endpoint,
+) -> anyhow::Result<Observation> {
+    let host = if *read == Read::ForeignHost { FOREIGN_HOST.to_owned() } else { endpoint.address.to_string() };
+    let mut request = Request::get(read.path().as_str()).header(HOST, host);
+    if let Some(secret) = &endpoint.secret {
+        request = request.header(SECRET_HEADER, secret);
+    }
+    if let Some(token) = &caller.secret {
+        request = request.header(TOKEN, token);
+    }
+    let request = match read {
+        Read::Permissions(asked) => request.method(Method::POST).body(serde_json::to_vec(asked)?.into()),
+        _without_body => request.body(Full::default()),
+    };
+    sender.ready().await?;
+    let (head, body) = sender.send_request(request?).await?.into_parts();
+    read.observe(head.status, &head.headers, &body.collect().await?.to_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        super::observation::{Difference, differences},
+        *,
+    };
+    use serde_json::json;
+    use std::{io::ErrorKind, net::TcpListener, rc::Rc};
+
+    fn compared(read: &Read, bodies: [Value; 2]) -> Vec<Difference> {
+        let [consul, konsul] =
+            bodies.map(|it| read.observe(StatusCode::OK, &HeaderMap::new(), it.to_string().as_bytes()).unwrap());
+        differences(&consul, &konsul)
+    }
+
+    #[test]
+    fn a_key_may_have_other_indexes_but_no_other_value() {
+        let read = Read::Key("a".to_owned());
+        let entry = |value: &str, index: u64| json!([{ "Value": value, "ModifyIndex": index }]);
+        assert_eq!(compared(&read, [entry("YQ==", 1), entry("YQ==", 2)]), []);
+        assert_eq!(compared(&read, [entry("YQ==", 1), entry("Yg==", 1)]).len(), 1);
+    }
+
+    #[test]
+    fn a_difference_in_permissions_names_the_permission() {
+        let read = Read::Permissions(Permission::on("key", "a").into());
+        let found = compared(&read, [false, true].map(|allow| json!([{ "Allow": true }, { "Allow": allow }])));
+        let lines: Vec<String> = found.iter().map(Difference::in_words).collect();
+        assert_eq!(lines, [r#"key:write on "a" is denied in Consul, allowed in Konsul"#]);
+    }
+
+    #[tokio::test]
+    async fn another_process_at_a_port_gets_no_connection() {
+        let other = TcpListener::bind("127.0.0.1:0").unwrap();
+        other.set_nonblocking(true).unwrap();
+        let address = other.local_addr().unwrap();
+        let endpoint = Endpoint { address, is_encrypted: false, source: None, secret: None, owns: Rc::new(|_| false) };
+        assert!(connect(&endpoint).await.is_err());
+        assert_eq!(other.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
+    }
+}

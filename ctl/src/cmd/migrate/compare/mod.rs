@@ -1,0 +1,150 @@
+//! Sends the same requests to Consul and to Konsul's side ports, after the first copy.
+//!
+//! Clients still use Consul meanwhile. So a difference is a loss only if no later change explains it, and if it lasts.
+
+mod changes;
+mod dns;
+mod http;
+mod observation;
+mod requests;
+mod scope;
+mod tokens;
+
+pub(super) use scope::{DnsScope, Endpoint, Listener, Scope};
+
+use super::loss::{LossKind, Losses};
+use changes::Changes;
+use http::{Connections, Read};
+use observation::{Difference, MISSING, Observation, differences};
+use requests::{Content, Request};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+/// The time for sending each request once, and for the whole comparison. The coordinator waits for 300 s.
+const FIRST_ROUND_TIMEOUT: Duration = Duration::from_secs(200);
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(270);
+/// Both systems give up on their recursors earlier.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pauses before a request with different responses is repeated. Copied permissions reach Konsul's agents within 5 s.
+const RETRY_DELAYS_MS: [u64; 5] = [250, 750, 2000, 3000, 4000];
+const DIFFERENCES_PER_LINE_MAX: usize = 3;
+
+/// A request with different responses.
+struct Finding<'r> {
+    request: &'r Request<'r>,
+    kind: LossKind,
+    differences: Vec<Difference>,
+}
+
+struct Comparison<'s> {
+    scope: &'s Scope<'s>,
+    consul: Connections,
+    konsul: Connections,
+    /// The number of requests whose differences were all due to later changes.
+    explained: usize,
+}
+
+pub(super) async fn run(scope: &Scope<'_>) -> anyhow::Result<Losses> {
+    let began = Instant::now();
+    let late = |what: &str| Losses::of(LossKind::NotCompared, [format!("the time did not suffice {what}")]);
+    let Ok(requests) = timeout(FIRST_ROUND_TIMEOUT, Box::pin(requests::of_host(scope))).await else {
+        return Ok(late("to list the services, keys and tokens"));
+    };
+    let requests = requests?;
+    let mut comparison =
+        Comparison { scope, consul: Connections::default(), konsul: Connections::default(), explained: 0 };
+    let mut losses = Losses::default();
+    let mut findings = Vec::new();
+    for (sent, request) in requests.iter().enumerate() {
+        if began.elapsed() > FIRST_ROUND_TIMEOUT {
+            losses = late(&format!("for {} of {} requests, from {request} on", requests.len() - sent, requests.len()));
+            break;
+        }
+        findings.extend(comparison.send(request).await);
+    }
+    if timeout_at(began + TOTAL_TIMEOUT, Box::pin(comparison.retain_lasting(&mut findings))).await.is_err() {
+        losses.merge(&late("to confirm that the differences last"));
+    }
+    for Finding { request, kind, differences } in &findings {
+        let words: Vec<String> = differences.iter().take(DIFFERENCES_PER_LINE_MAX).map(Difference::in_words).collect();
+        losses.add(*kind, [format!("{request}: {}", words.join("; "))]);
+    }
+    if scope.http.is_empty() {
+        losses.add(LossKind::NotCompared, ["reads and permissions: Konsul takes over no port for HTTP".to_owned()]);
+    }
+    tracing::info!(
+        "of {} requests, {} differ, and {} were not compared because their subject changed after the copy",
+        requests.len(),
+        findings.len(),
+        comparison.explained
+    );
+    Ok(losses)
+}
+
+async fn observe(content: &Content, endpoint: &Endpoint, connections: &mut Connections) -> Observation {
+    let sent = match content {
+        Content::Dns(lookup) => timeout(RESPONSE_TIMEOUT, Box::pin(lookup.send(endpoint))).await,
+        Content::Http(read, caller) => {
+            timeout(RESPONSE_TIMEOUT, Box::pin(connections.send(read, caller, endpoint))).await
+        }
+    };
+    sent.unwrap_or_else(|late| Err(late.into())).unwrap_or_else(|error| {
+        tracing::warn!("{} did not respond to the comparison: {error:#}", endpoint.address);
+        Observation::default()
+    })
+}
+
+impl Comparison<'_> {
+    /// Sends one request at a time, because all hosts do so at once, beside the clients.
+    async fn send<'r>(&mut self, request: &'r Request<'r>) -> Option<Finding<'r>> {
+        let Request { listener, content } = request;
+        let (consul, konsul) = tokio::join!(
+            observe(content, &listener.consul, &mut self.consul),
+            observe(content, &listener.konsul, &mut self.konsul)
+        );
+        let mut differences = differences(&consul, &konsul);
+        if let Content::Http(Read::Headers, _) = content {
+            // Clients ignore further headers.
+            differences.retain(|difference| difference.consul != MISSING);
+        }
+        let kind = match content {
+            _ if consul.status.is_none() => LossKind::NotCompared,
+            Content::Dns(_) => LossKind::DnsAnswers,
+            Content::Http(Read::Permissions(_) | Read::WithoutCertificate, _) => LossKind::Permissions,
+            Content::Http(..) => LossKind::Responses,
+        };
+        (!differences.is_empty()).then_some(Finding { request, kind, differences })
+    }
+
+    async fn retain_lasting(&mut self, findings: &mut Vec<Finding<'_>>) {
+        for delay_ms in RETRY_DELAYS_MS {
+            if findings.is_empty() {
+                return;
+            }
+            sleep(Duration::from_millis(delay_ms)).await;
+            let mut again = Vec::new();
+            for finding in &*findings {
+                again.extend(self.send(finding.request).await);
+            }
+            let mut changes = Changes::new(self.scope);
+            for finding in &mut again {
+                finding.retain_unexplained(&mut changes).await;
+            }
+            self.explained += again.extract_if(.., |finding| finding.differences.is_empty()).count();
+            *findings = again;
+        }
+    }
+}
+
+impl Finding<'_> {
+    async fn retain_unexplained(&mut self, changes: &mut Changes<'_>) {
+        for difference in std::mem::take(&mut self.differences) {
+            // A failed search explains nothing. The next round repeats it.
+            if self.differences.len() < DIFFERENCES_PER_LINE_MAX
+                && !Box::pin(changes.explain(&self.request.content, &difference)).await.unwrap_or(false)
+            {
+                self.differences.push(difference);
+            }
+        }
+    }
+}

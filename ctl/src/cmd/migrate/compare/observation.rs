@@ -1,0 +1,86 @@
+//! The part of a response that has to be equal in both systems.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+const NO_RESPONSE: &str = "no response";
+pub(super) const MISSING: &str = "missing";
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Observation {
+    /// The status of HTTP, or the response code of DNS; `None`: there was no valid response.
+    pub(super) status: Option<String>,
+    /// The entries of the response, each with a description. They contain no secret.
+    pub(super) items: BTreeMap<String, String>,
+    /// Content that is compared, but never shown.
+    pub(super) secret: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Difference {
+    /// `None`: the status differs.
+    pub(super) item: Option<String>,
+    pub(super) consul: String,
+    pub(super) konsul: String,
+}
+
+impl Observation {
+    pub(super) fn of(status: impl Into<String>) -> Self {
+        Self { status: Some(status.into()), ..Self::default() }
+    }
+
+    pub(super) fn list(&mut self, items: impl IntoIterator<Item = String>) {
+        self.items.extend(items.into_iter().map(|item| (item, "listed".to_owned())));
+    }
+}
+
+impl Difference {
+    fn new(item: Option<&str>, [consul, konsul]: [&str; 2]) -> Self {
+        Self { item: item.map(str::to_owned), consul: consul.to_owned(), konsul: konsul.to_owned() }
+    }
+
+    pub(super) fn in_words(&self) -> String {
+        let item = self.item.as_ref().map(|item| format!("{} is ", item.replace(char::is_control, " ")));
+        format!("{}{} in Consul, {} in Konsul", item.unwrap_or_default(), self.consul, self.konsul)
+    }
+}
+
+/// Two missing responses count as a difference, because they are no evidence.
+pub(super) fn differences(consul: &Observation, konsul: &Observation) -> Vec<Difference> {
+    let both = [consul, konsul];
+    if consul.status != konsul.status || consul.status.is_none() {
+        return vec![Difference::new(None, both.map(|it| it.status.as_deref().unwrap_or(NO_RESPONSE)))];
+    }
+    if consul.items == konsul.items && consul.secret != konsul.secret {
+        return vec![Difference::new(Some("the content"), ["one value", "another"])];
+    }
+    let items: BTreeSet<&String> = consul.items.keys().chain(konsul.items.keys()).collect();
+    let describe =
+        |item: &String| Difference::new(Some(item), both.map(|it| it.items.get(item).map_or(MISSING, String::as_str)));
+    items.into_iter().filter(|item| consul.items.get(*item) != konsul.items.get(*item)).map(describe).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn response(items: &[&str], secret: &str) -> Observation {
+        let mut observation = Observation { secret: Some(secret.to_owned()), ..Observation::of("200") };
+        observation.list(items.iter().map(|item| (*item).to_owned()));
+        observation
+    }
+
+    #[test]
+    fn a_difference_names_both_results_but_no_secret() {
+        let moved = "a is listed in Consul, missing in Konsul; c is missing in Consul, listed in Konsul";
+        for (consul, konsul, expected) in [
+            (response(&["a", "b"], "s"), response(&["b", "a"], "s"), ""),
+            (response(&["a", "b"], ""), response(&["b", "c"], ""), moved),
+            (response(&["a"], "s"), Observation::of("403"), "200 in Consul, 403 in Konsul"),
+            (response(&[], "s"), response(&[], "t"), "the content is one value in Consul, another in Konsul"),
+            (Observation::default(), Observation::default(), "no response in Consul, no response in Konsul"),
+        ] {
+            let lines: Vec<String> = differences(&consul, &konsul).iter().map(Difference::in_words).collect();
+            assert_eq!(lines.join("; "), expected);
+        }
+    }
+}

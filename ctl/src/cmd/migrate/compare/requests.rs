@@ -1,0 +1,251 @@
+//! Chooses the requests of this host. The coordinator covers the data, and each other host what depends on its own settings.
+
+use super::{
+    dns::{Lookup, Subject},
+    http::Read,
+    scope::{Listener, Scope},
+    tokens::{Caller, Lists, OTHER_NAME, Permission},
+};
+use crate::{
+    client::Client,
+    cmd::acl::{ANONYMOUS, import::default_token},
+    json::text,
+    path::{Path, cleaned},
+};
+use hickory_proto::rr::RecordType;
+use serde_json::Value;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    rc::Rc,
+};
+
+/// The size of a sample of services, queries, prefixes or keys. With it, a host sends about 200 requests to each system.
+const SAMPLE_MAX: usize = 8;
+/// The prefixes that the coordinator lists to find keys.
+const PREFIXES_MAX: usize = 64;
+/// The tokens that also read the sample. The others only have their permissions checked.
+const READING_TOKENS_MAX: usize = 100;
+const PERMISSIONS_PER_TOKEN_MAX: usize = 512;
+/// Consul accepts no more.
+const PERMISSIONS_PER_REQUEST_MAX: usize = 64;
+/// The service of the servers, whose port differs after every move.
+const SERVERS: &str = "consul";
+const STATUS_PATHS: [&str; 9] = [
+    "/v1/agent/self",
+    "/v1/agent/services",
+    "/v1/agent/checks",
+    "/v1/catalog/datacenters",
+    "/v1/status/peers",
+    "/v1/session/node/any-other",
+    "/v1/health/checks/any-other",
+    "/v1/event/list?name=any-other",
+    "/v1/query",
+];
+
+pub(super) enum Content {
+    Dns(Lookup),
+    Http(Read, Rc<Caller>),
+}
+
+pub(super) struct Request<'s> {
+    pub(super) listener: &'s Listener,
+    pub(super) content: Content,
+}
+
+impl fmt::Display for Request<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let port = self.listener.consul.address.port();
+        match &self.content {
+            Content::Dns(lookup) => write!(formatter, "{lookup} at port {port}"),
+            Content::Http(read, caller) => write!(formatter, "{read} at port {port}, {}", caller.description),
+        }
+    }
+}
+
+/// Returns at most `count` items, evenly spread.
+fn sample<T>(items: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator>, count: usize) -> impl Iterator<Item = T> {
+    let items = items.into_iter();
+    let step = items.len().div_ceil(count).max(1);
+    items.step_by(step)
+}
+
+/// Returns `null` if this host may not read the object, or if it was deleted meanwhile.
+async fn visible(system: &Client, path: impl Into<Path>) -> anyhow::Result<Value> {
+    match Box::pin(system.get(path)).await {
+        Err(error) if matches!(error.status(), Some(403 | 404)) => Ok(Value::Null),
+        read => Ok(read?),
+    }
+}
+
+/// The objects that requests name. Each system may know some that the other does not show.
+#[derive(Default)]
+struct Names {
+    services: BTreeSet<String>,
+    own_services: BTreeSet<String>,
+    queries: BTreeSet<String>,
+    prefixes: Vec<String>,
+    keys: Vec<String>,
+}
+
+impl Names {
+    async fn read(scope: &Scope<'_>) -> anyhow::Result<Self> {
+        let mut names = Self { prefixes: vec![String::new()], ..Self::default() };
+        for system in [&scope.dns.consul, scope.konsul] {
+            let all = visible(system, "/v1/catalog/services").await?;
+            names.services.extend(all.as_object().into_iter().flatten().map(|(name, _)| name.clone()));
+            let own = visible(system, "/v1/agent/services").await?;
+            names
+                .own_services
+                .extend(own.as_object().into_iter().flatten().map(|(_, it)| text(it, "Service").to_owned()));
+        }
+        names.services.remove(SERVERS);
+        names.own_services.remove(SERVERS);
+        let queries = visible(&scope.dns.consul, "/v1/query").await?;
+        for query in queries.as_array().into_iter().flatten().filter(|it| it["Service"]["Service"] != SERVERS) {
+            let service = names.services.first().filter(|_| !text(&query["Template"], "Type").is_empty());
+            let name = format!("{}{}", text(query, "Name"), service.map_or("", String::as_str));
+            // The id of a query without a name is a secret.
+            names.queries.extend(Some(name).filter(|name| !name.is_empty()));
+        }
+        names.find_keys(&scope.consul, if scope.is_coordinator { PREFIXES_MAX } else { SAMPLE_MAX }).await?;
+        Ok(names)
+    }
+
+    /// Takes one key from each of the topmost prefixes.
+    async fn find_keys(&mut self, consul: &Client, prefixes_max: usize) -> anyhow::Result<()> {
+        for position in 0..prefixes_max {
+            let Some(prefix) = self.prefixes.get(position).cloned() else { break };
+            let listed = visible(consul, Read::Prefix(prefix.clone()).path()).await?;
+            let listed = listed.as_array().into_iter().flatten().filter_map(Value::as_str);
+            let listed = listed.filter(|name| *name != prefix && cleaned(name.as_bytes()).is_none());
+            let (prefixes, keys): (Vec<_>, Vec<_>) = listed.map(str::to_owned).partition(|name| name.ends_with('/'));
+            self.prefixes.extend(sample(prefixes, prefixes_max));
+            self.keys.extend(keys.into_iter().next());
+        }
+        Ok(())
+    }
+
+    fn services(&self, count: usize) -> BTreeSet<String> {
+        sample(&self.services, count).chain(sample(&self.own_services, count)).cloned().collect()
+    }
+
+    fn permissions(&self) -> BTreeSet<Permission> {
+        let services = self.services(SAMPLE_MAX).into_iter().flat_map(|name| Permission::on("service", &name));
+        services.chain(self.keys.iter().flat_map(|key| Permission::on("key", key))).collect()
+    }
+
+    fn reads(&self, host: &str) -> Vec<Read> {
+        let mut reads = vec![Read::Services, Read::OwnNode(host.to_owned()), Read::Key(OTHER_NAME.to_owned())];
+        reads.extend(STATUS_PATHS.map(Read::Status));
+        reads.extend(self.services(SAMPLE_MAX).into_iter().filter(|name| !name.contains('/')).map(Read::Instances));
+        // The last one is the deepest, and so the cheapest to list.
+        reads.extend(self.prefixes.last().cloned().map(Read::Prefix));
+        reads.extend(self.keys.iter().cloned().map(Read::Key));
+        reads
+    }
+
+    fn lookups(&self, scope: &Scope<'_>, domain: &str, count: usize) -> Vec<Lookup> {
+        let mut subjects = vec![Subject::OwnNode(scope.name.to_owned()), Subject::Service(SERVERS.to_owned())];
+        subjects.extend(scope.dns.has_recursors.then_some(Subject::Foreign));
+        let mut questions: Vec<_> = subjects.into_iter().map(|subject| (subject, RecordType::A)).collect();
+        let queries = sample(&self.queries, count).cloned().map(Subject::Query);
+        // In DNS, the part before a dot is a tag.
+        let services = self.services(count).into_iter().filter(|name| !name.contains('.'));
+        for subject in services.map(Subject::Service).chain(queries) {
+            questions.extend([RecordType::A, RecordType::SRV].map(|kind| (subject.clone(), kind)));
+        }
+        let both = |(subject, kind): (Subject, RecordType)| {
+            [false, true].map(|is_tcp| Lookup { subject: subject.clone(), domain: domain.to_owned(), kind, is_tcp })
+        };
+        questions.into_iter().flat_map(both).filter(Lookup::is_valid).collect()
+    }
+}
+
+fn checks(mut permissions: BTreeSet<Permission>) -> Vec<Read> {
+    permissions.extend(Permission::general());
+    Vec::from_iter(permissions)
+        .chunks(PERMISSIONS_PER_REQUEST_MAX)
+        .map(|some| Read::Permissions(some.to_vec()))
+        .collect()
+}
+
+fn sent_by(caller: Caller, reads: Vec<Read>, listener: &Listener) -> impl Iterator<Item = Request<'_>> {
+    let caller = Rc::new(caller);
+    reads.into_iter().map(move |read| Request { listener, content: Content::Http(read, Rc::clone(&caller)) })
+}
+
+pub(super) async fn of_host<'s>(scope: &'s Scope<'_>) -> anyhow::Result<Vec<Request<'s>>> {
+    let names = Names::read(scope).await?;
+    let mut requests = Vec::new();
+    let mut reads = names.reads(scope.name);
+    let default = Box::pin(default_token(&scope.consul)).await?;
+    let mut accessor = None;
+    if scope.has_access_control {
+        reads.extend(checks(names.permissions()));
+        accessor = Some(default.as_ref().map_or(ANONYMOUS, |token| text(token, "AccessorID")).to_owned());
+    }
+    let caller = |words: &str, secret| Caller { description: words.to_owned(), secret, accessor: accessor.clone() };
+    for listener in &scope.http {
+        let mut all = [&[Read::Headers, Read::ForeignHost], &reads[..]].concat();
+        all.extend(listener.consul.is_encrypted.then_some(Read::WithoutCertificate));
+        requests.extend(sent_by(caller("without a token", None), all, listener));
+        if let Some(secret) = default.as_ref().map(|token| text(token, "SecretID").to_owned()) {
+            requests.extend(sent_by(caller("with the default token", Some(secret)), reads.clone(), listener));
+        }
+    }
+    let mut count = if scope.is_coordinator { usize::MAX } else { SAMPLE_MAX };
+    for listener in &scope.dns.listeners {
+        for domain in &scope.dns.domains {
+            let lookups = names.lookups(scope, domain, std::mem::replace(&mut count, SAMPLE_MAX));
+            requests.extend(lookups.into_iter().map(|lookup| Request { listener, content: Content::Dns(lookup) }));
+        }
+    }
+    if let Some(listener) = scope.http.first().filter(|_| scope.is_coordinator && scope.has_access_control) {
+        requests.extend(Box::pin(of_all_tokens(scope, &names, listener)).await?);
+    }
+    Ok(requests)
+}
+
+async fn of_all_tokens<'s>(
+    scope: &Scope<'_>,
+    names: &Names,
+    listener: &'s Listener,
+) -> anyhow::Result<Vec<Request<'s>>> {
+    let lists = Lists::read(&scope.consul).await?;
+    let mut of_policies = BTreeMap::new();
+    for id in lists.policies.keys() {
+        let policy = visible(&scope.consul, Path::below("/v1/acl/policy/", id)).await?;
+        of_policies.insert(id.as_str(), Permission::of_rules(text(&policy, "Rules")));
+    }
+    let reading: BTreeSet<&String> = sample(lists.tokens.keys(), READING_TOKENS_MAX).collect();
+    let mut requests = Vec::new();
+    for accessor in lists.tokens.keys().filter(|accessor| !accessor.is_empty()) {
+        let token = visible(&scope.consul, Path::below("/v1/acl/token/", accessor)).await?;
+        let Some(secret) = token["SecretID"].as_str() else { continue };
+        let mentioned =
+            lists.mentioned(accessor, &of_policies).into_iter().chain(Permission::of_rules(text(&token, "Rules")));
+        let mut permissions: BTreeSet<_> = mentioned.take(PERMISSIONS_PER_TOKEN_MAX).collect();
+        let mut reads = Vec::new();
+        if reading.contains(accessor) {
+            permissions.extend(names.permissions());
+            reads = names.reads(scope.name);
+        }
+        let description = format!("with the token {accessor}");
+        let caller = Caller { description, secret: Some(secret.to_owned()), accessor: Some(accessor.clone()) };
+        requests.extend(sent_by(caller, [checks(permissions), reads].concat(), listener));
+    }
+    Ok(requests)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sample_is_bounded_and_spread() {
+        assert_eq!(Vec::from_iter(sample(0..10, 3)), [0, 4, 8]);
+        assert_eq!(sample(0..10, usize::MAX).count(), 10);
+        assert_eq!(sample(0..0, 3).count(), 0);
+    }
+}

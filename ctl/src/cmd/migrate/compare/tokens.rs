@@ -1,0 +1,170 @@
+//! The tokens of the comparison, and the permissions that are worth checking for each.
+
+use crate::{
+    client::Client,
+    hcl,
+    json::{elements, text},
+};
+use serde::Serialize;
+use serde_json::Value;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+const NAMED_RESOURCES: [&str; 7] = ["agent", "event", "key", "node", "query", "service", "session"];
+/// A name that only a rule for a prefix matches.
+pub(super) const OTHER_NAME: &str = "any-other";
+/// The beginnings of the names of the policies that the copy adds in Konsul.
+const ADDED_POLICIES: [&str; 2] = ["templated-", "legacy-"];
+
+/// The client whose request is imitated.
+pub(super) struct Caller {
+    pub(super) description: String,
+    pub(super) secret: Option<String>,
+    /// The token that applies; `None`: Consul has no access control.
+    pub(super) accessor: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Permission {
+    pub(super) resource: &'static str,
+    pub(super) segment: String,
+    pub(super) access: &'static str,
+}
+
+impl fmt::Display for Permission {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}:{}", self.resource, self.access)?;
+        if self.segment.is_empty() { Ok(()) } else { write!(formatter, " on {:?}", self.segment) }
+    }
+}
+
+impl Permission {
+    pub(super) fn on(resource: &'static str, name: &str) -> [Self; 2] {
+        ["read", "write"].map(|access| Self { resource, segment: name.to_owned(), access })
+    }
+
+    /// Returns those that concern no particular object.
+    pub(super) fn general() -> impl Iterator<Item = Self> {
+        let named = NAMED_RESOURCES.into_iter().flat_map(|resource| Self::on(resource, OTHER_NAME));
+        named.chain(Self::on("acl", "")).chain(Self::on("operator", ""))
+    }
+
+    /// Returns those on each name in a policy, and on a longer name, which distinguishes a rule for a prefix.
+    pub(super) fn of_rules(rules: &str) -> Vec<Self> {
+        let mut all = Vec::new();
+        // The copy names a policy that cannot be parsed.
+        for (kind, rules) in hcl::parse(rules).unwrap_or_default() {
+            let kind = kind.to_lowercase();
+            let Some(resource) = NAMED_RESOURCES.into_iter().find(|it| kind.trim_end_matches("_prefix") == *it) else {
+                continue;
+            };
+            for (name, _) in rules.objects().into_iter().flatten().filter(|(name, _)| !name.is_empty()) {
+                all.extend(Self::on(resource, name));
+                all.extend(Self::on(resource, &format!("{name}{OTHER_NAME}")));
+            }
+        }
+        all
+    }
+}
+
+/// The lists of one system's access control, by id.
+#[derive(Default)]
+pub(super) struct Lists {
+    pub(super) tokens: BTreeMap<String, Value>,
+    roles: BTreeMap<String, Value>,
+    pub(super) policies: BTreeMap<String, Value>,
+}
+
+impl Lists {
+    pub(super) async fn read(system: &Client) -> anyhow::Result<Self> {
+        let list = async |path: &str, id: &str| {
+            let all: Vec<Value> = system.get(path).await?;
+            anyhow::Ok(all.into_iter().map(|object| (text(&object, id).to_owned(), object)).collect())
+        };
+        let tokens = list("/v1/acl/tokens", "AccessorID").await?;
+        Ok(Self { tokens, roles: list("/v1/acl/roles", "ID").await?, policies: list("/v1/acl/policies", "ID").await? })
+    }
+
+    /// Returns a token with its roles and all their policies.
+    fn sources(&self, accessor: &str) -> Vec<&Value> {
+        let mut sources: Vec<&Value> = self.tokens.get(accessor).into_iter().collect();
+        for (field, objects) in [("Roles", &self.roles), ("Policies", &self.policies)] {
+            let links = sources.clone().into_iter().flat_map(|holder| elements(holder, field));
+            sources.extend(links.filter_map(|link| objects.get(text(link, "ID"))));
+        }
+        sources
+    }
+
+    /// Returns the permissions on the names that the rules and identities of a token mention. `of_policies` has them by id.
+    pub(super) fn mentioned(
+        &self,
+        accessor: &str,
+        of_policies: &BTreeMap<&str, Vec<Permission>>,
+    ) -> BTreeSet<Permission> {
+        let mut all = BTreeSet::new();
+        for source in self.sources(accessor) {
+            all.extend(of_policies.get(text(source, "ID")).into_iter().flatten().cloned());
+            let services = elements(source, "ServiceIdentities").iter().map(|it| text(it, "ServiceName"));
+            let nodes = elements(source, "NodeIdentities").iter().map(|it| text(it, "NodeName"));
+            let templated =
+                elements(source, "TemplatedPolicies").iter().map(|it| text(&it["TemplateVariables"], "Name"));
+            for name in services.chain(nodes).chain(templated).filter(|name| !name.is_empty()) {
+                all.extend(["service", "node"].into_iter().flat_map(|resource| Permission::on(resource, name)));
+            }
+        }
+        all
+    }
+
+    /// Returns whether a token of Consul, or a source of its permissions, was written or deleted after the copy.
+    pub(super) fn has_changed(&self, accessor: &str, copy: &Self, copied_index: u64) -> bool {
+        let is_deleted = |copied: &&Value| {
+            let name = text(copied, "Name");
+            let is_added = ADDED_POLICIES.iter().any(|prefix| name.starts_with(prefix));
+            !is_added && !self.roles.values().chain(self.policies.values()).any(|object| object["Name"] == name)
+        };
+        let sources = self.sources(accessor);
+        sources.is_empty()
+            || sources.iter().any(|source| source["ModifyIndex"].as_u64() > Some(copied_index))
+            || copy.sources(accessor).iter().skip(1).any(is_deleted)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn lists(policy: &str, index: u64) -> Lists {
+        let role = json!({ "Name": "role", "Policies": [{ "ID": "p" }], "NodeIdentities": [{ "NodeName": "n1" }] });
+        Lists {
+            tokens: [("t".to_owned(), json!({ "Roles": [{ "ID": "r" }] })), ("other".to_owned(), json!({}))].into(),
+            roles: [("r".to_owned(), role)].into(),
+            policies: [("p".to_owned(), json!({ "ID": "p", "Name": policy, "ModifyIndex": index }))].into(),
+        }
+    }
+
+    #[test]
+    fn only_a_later_change_of_its_own_sources_excuses_a_token() {
+        let copy = lists("app", 1);
+        let without_policy = Lists { policies: BTreeMap::new(), ..lists("app", 1) };
+        assert!(lists("app", 11).has_changed("t", &copy, 10));
+        assert!(without_policy.has_changed("t", &copy, 10));
+        assert!(Lists::default().has_changed("t", &copy, 10));
+        assert!(!lists("app", 10).has_changed("t", &copy, 10));
+        assert!(!lists("app", 11).has_changed("other", &copy, 10));
+        assert!(!lists("app", 10).has_changed("t", &Lists::default(), 10));
+        assert!(!without_policy.has_changed("t", &lists("templated-dns", 1), 10));
+    }
+
+    #[test]
+    fn a_token_is_checked_on_the_names_of_its_rules_and_identities() {
+        let of_policies = [("p", Permission::of_rules(r#"key_prefix "a/" { policy = "read" } acl = "read""#))].into();
+        let all = lists("app", 1).mentioned("t", &of_policies);
+        let writes: Vec<_> =
+            all.iter().filter(|it| it.access == "write").map(|it| (it.resource, it.segment.as_str())).collect();
+        assert_eq!(writes, [("key", "a/"), ("key", "a/any-other"), ("node", "n1"), ("service", "n1")]);
+    }
+}
