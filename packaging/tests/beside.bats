@@ -117,6 +117,8 @@ cert_file = "/etc/consul.d/dc1-server-consul-0.pem"
 key_file = "/etc/consul.d/dc1-server-consul-0-key.pem"
 verify_incoming_https = true
 enable_local_script_checks = true
+service { name = "consul" }
+service { name = "db" check { args = ["/bin/true"] interval = "1s" } }
 performance { raft_multiplier = 1 }
 watches = [{ type = "key" key = "color" args = ["/bin/sh", "-c", "printenv SITE >/run/site"] }]
 END
@@ -134,9 +136,19 @@ END
   run on 2 konsulctl migrate plan
   echo "$output"
   [[ $status -eq 7 && $output == *"Stays behind"*"the variable SITE of consul.service"*"BindsTo=consul.service of bound.service"* ]]
+  [[ $output == *"migrate finish"*dc1-server-consul-0.pem*--accept-losses=checks,units. ]]
+  # The plan names what `prepare` refuses, and neither changes the host.
+  for setting in 'acl { enabled = true }' 'check { name = "without an interval" tcp = "localhost:1" }'; do
+    echo "$setting" >"$HOSTS_DIR/2/root/etc/consul.d/refused.hcl"
+    run on 2 konsulctl migrate prepare
+    [[ $status -eq 3 && $output == *"$(on 2 konsulctl migrate plan --json | jq --raw-output '.stops[0].detail')"* ]]
+    on 2 test ! -e /var/lib/konsul-migrate
+  done
+  on 2 rm /etc/consul.d/refused.hcl
   on 2 konsulctl migrate prepare
   on 2 rm --force /run/site
-  on 2 konsulctl migrate switch --accept-losses
+  on 2 konsulctl migrate switch --accept-losses=checks,units
+  [[ $(on 2 ss --listening --tcp --numeric) != *"8500 "* ]]
   [[ $(secure kv get color) == blue && $(on 2 systemctl is-active consul.service) == inactive ]]
   wait_until "the watch runs" 30 on 2 test -s /run/site
   [[ $(on 2 cat /run/site) == 'a "b" `c`' ]]

@@ -104,7 +104,7 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
 @test "the plan changes nothing, and finds that nothing stays behind" {
   run documented 1 "sudo konsulctl migrate plan --token-file consul.token"
   echo "$output"
-  [[ $status -eq 0 && $output == *"acl.tokens.default in /etc/consul.d/acl.json"*"Works differently"*konsul-agents*http.allowed_hosts*"Nothing stays behind"* ]]
+  [[ $status -eq 0 && $output == *"acl.tokens.default in /etc/consul.d/acl.json"*"Works differently"*konsul-agents*/metrics*"Nothing stays behind"* ]]
   on 1 test ! -e /var/lib/konsul-migrate
   run on 1 konsulctl migrate switch
   [[ $status -eq 3 && $output == *"not prepared"* ]]
@@ -140,15 +140,17 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
 
 @test "a loss, a difference or a changed setting stops the switch before Consul is touched" {
   manage PUT config '{"Kind": "service-defaults", "Name": "web"}'
+  manage PUT catalog/register '{"Node": "gateway", "Address": "192.0.2.1", "Service": {"Service": "gateway", "Kind": "mesh-gateway", "Port": 1}}'
   # Only Consul's user can see this file.
   on 5 install --directory --owner=consul --mode=0700 /srv
   on 5 touch /srv/down
   wait_until "the check fails in Consul" 30 eval '! has_services db'
   run on 1 konsulctl migrate switch
   echo "$output"
-  [[ $status -eq 3 && $output == *"check service:db on n5: critical in Consul, passing in Konsul"*"service-defaults web"*--accept-losses* ]]
+  [[ $status -eq 3 && $output == *"service-defaults web"*"check service:db on n5: critical in Consul, passing in Konsul"*--accept-losses* ]]
   on 5 sh -c 'rm /srv/down && chmod 0755 /srv'
   manage DELETE config/service-defaults/web
+  manage PUT catalog/deregister '{"Node": "gateway"}'
   is_on_standby 1
   is_on_standby 5
   # Another program in Consul's unit would be killed with it.

@@ -203,7 +203,9 @@ class Plan(WithBoth):
         old = self.old
         files = self.scratch / "consul.d"
         files.mkdir()
-        (files / "a.hcl").write_text('encrypt = "gossip secret"')
+        (files / "a.hcl").write_text('encrypt = "gossip secret" connect { enabled = true } ports { grpc = 8502 }')
+        # Without proxies and intentions, neither these settings nor this entry have an effect.
+        old.ask("PUT", "config", {"Kind": "service-defaults", "Name": "db"})
         (files / "notes.txt").write_text("Consul does not read this.")
         self.assertIn("Nothing stays behind", self.plan(old, "--config", files, code=0))
         (files / "b.json").write_text('{"encrypt": "gossip secret')
@@ -218,7 +220,6 @@ class Plan(WithBoth):
             old.ask("PUT", f"kv/{key}", 1)
         old.ask("PUT", "session/create", {"Name": "leader", "Checks": []})
         old.ask("POST", "connect/intentions", {"SourceName": "web", "DestinationName": "db", "Action": "deny"})
-        old.ask("PUT", "config", {"Kind": "service-defaults", "Name": "db"})
         old.ask("POST", "query", {"Name": "mesh", "Service": {"Service": "db", "Connect": True}})
         secret = old.secret(Policies=[old.policy("misspelled", 'srevice "a" { policy = "read" }')])
         said = self.plan(old, "--json", code=7)

@@ -45,8 +45,8 @@ pub(crate) enum LossKind {
     Headers,
     /// Requests that Consul blocks or limits, and Konsul accepts
     Restrictions,
-    /// The tokens of an agent for DNS and for recovery
-    AgentTokens,
+    /// The token that controls an agent without servers
+    RecoveryToken,
     /// Reads of the catalog while there is no leader
     StaleReads,
     /// Changed files that take effect without a reload

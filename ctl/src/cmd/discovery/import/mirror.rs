@@ -4,7 +4,7 @@ use super::{
     forecast,
     host::{self, Host, LIVENESS},
     inventory,
-    plan::{self, OF_MESH, Object, is_of_mesh, is_same_query},
+    plan::{self, Object, is_of_mesh, is_same_query},
 };
 use crate::{
     client::{ApiRequest, Client},
@@ -129,9 +129,7 @@ impl Mirror {
         };
         let mut existing = self.external(to).await?;
         for (name, mut host) in self.external(from).await? {
-            for proxy in host.services.iter().filter(|service| is_of_mesh(service)) {
-                report.leave(&format!("service {} on {}", text(proxy, "ID"), host.name()), OF_MESH);
-            }
+            // The switch names these as losses of the mesh.
             host.retain(|service| !is_of_mesh(service));
             // No agent runs the checks of a member that does not move.
             let is_member = host.checks.iter().any(|check| check["CheckID"] == LIVENESS);

@@ -1,7 +1,7 @@
 //! Gives each setting of Consul a verdict. Only names are shown, because values may be secrets.
 
 use super::{
-    configuration::{Document, values},
+    configuration::{Document, of_tls, values},
     definitions, effects,
     finding::{Finding, Verdict},
 };
@@ -40,6 +40,10 @@ pub(crate) enum Form {
     Domain,
     Flag,
     Number,
+    /// A number, of which a negative one means no limit.
+    Limit,
+    /// A duration, of which a very long one means no limit.
+    Age,
     Bytes,
     Seconds,
     Duration,
@@ -87,11 +91,15 @@ const SETTINGS: &[(&str, Rule)] = &[
     ("dns_config.node_ttl", Same("dns.node_ttl", Form::Duration)),
     ("dns_config.service_ttl.*", Same("dns.service_ttl", Form::Duration)),
     ("dns_config.only_passing", Same("dns.only_passing", Form::Flag)),
-    ("dns_config.max_stale", Same("dns.max_stale", Form::Duration)),
+    ("dns_config.max_stale", Same("dns.max_stale", Form::Age)),
     ("dns_config.allow_stale", Step("Konsul always answers from the state of one server")),
     ("dns_config.enable_truncate", Same("dns.mark_truncated", Form::Flag)),
     ("dns_config.udp_answer_limit", Same("dns.udp_answers_max", Form::Number)),
     ("dns_config.soa.min_ttl", Same("dns.soa_minimum", Form::Seconds)),
+    (
+        "dns_config.soa.expire dns_config.soa.refresh dns_config.soa.retry",
+        Idle("it only concerns zone transfers, which neither system has"),
+    ),
     ("cert_file tls.defaults.cert_file tls.https.cert_file", Key("https.cert_file")),
     ("key_file tls.defaults.key_file tls.https.key_file", Key("https.key_file")),
     (
@@ -103,7 +111,7 @@ const SETTINGS: &[(&str, Rule)] = &[
     ),
     ("limits.kv_max_value_size", Same("http.value_bytes_max", Form::Bytes)),
     ("limits.txn_max_req_len", Same("http.txn_bytes_max", Form::Bytes)),
-    ("limits.http_max_conns_per_client", Same("http.connections_per_client_max", Form::Number)),
+    ("limits.http_max_conns_per_client", Same("http.connections_per_client_max", Form::Limit)),
     (
         "session_ttl_min",
         LostIf(
@@ -115,20 +123,12 @@ const SETTINGS: &[(&str, Rule)] = &[
     ),
     ("log_level", Key("log.level")),
     ("acl.tokens.default acl_token", Key("http.default_token_file")),
-    (
-        "acl.tokens.dns",
-        LostIf(
-            is_token,
-            Kind::AgentTokens,
-            "the anonymous token gets its permissions to read hosts and services, also over HTTP",
-            NO_EFFECT,
-        ),
-    ),
+    ("acl.tokens.dns", Step("its permissions, as the role dns-as-in-consul")),
     (
         "acl.tokens.agent_master acl.tokens.agent_recovery acl_agent_master_token",
         LostIf(
             is_token,
-            Kind::AgentTokens,
+            Kind::RecoveryToken,
             "Konsul refuses this token; root has the admin socket of each host",
             NO_EFFECT,
         ),
@@ -253,7 +253,9 @@ const SETTINGS: &[(&str, Rule)] = &[
         "tls_min_version tls.defaults.tls_min_version tls.https.tls_min_version",
         LostIf(
             |value, all| {
-                effects::has_https(all) && !matches!(value.as_str(), Some("" | "tls12" | "TLSv1_2" | "TLS_AUTO"))
+                effects::has_https(all)
+                    && value.as_str() == of_tls(all, "tls_min_version").map(|(version, _)| version)
+                    && !matches!(value.as_str(), Some("" | "tls12" | "TLSv1_2" | "TLS_AUTO"))
             },
             Kind::Tls,
             "HTTPS accepts TLS 1.2 and 1.3",
@@ -291,6 +293,15 @@ const SETTINGS: &[(&str, Rule)] = &[
             Kind::Exec,
             "`consul exec` reaches no host",
             &Idle("Konsul has no `consul exec`"),
+        ),
+    ),
+    (
+        "limits.request_limits",
+        LostIf(
+            |value, _| value.objects().into_iter().any(|limits| scalar(limits, "mode") == Some("enforcing")),
+            Kind::Restrictions,
+            "Konsul has only http.rate_per_client",
+            NO_EFFECT,
         ),
     ),
     ("auto_reload_config", Lost(Kind::AutoReload, "a changed file needs `systemctl reload konsul`")),
@@ -430,13 +441,18 @@ mod tests {
             (r#"addresses { grpc = "::1" } ports { grpc = 8502 }"#, r#"service { kind = "mesh-gateway" }"#, Kind::Mesh),
             (r#"acl { default_policy = "allow" }"#, "acl { enabled = true }", Kind::Acl),
             (r#"acl_default_policy = "allow""#, r#"acl_datacenter = "dc1""#, Kind::Acl),
-            (r#"acl { tokens { agent_recovery = "s" } }"#, "acl { enabled = true }", Kind::AgentTokens),
+            (r#"acl { tokens { agent_recovery = "s" } }"#, "acl { enabled = true }", Kind::RecoveryToken),
             (
                 r#"tls_min_version = "tls12" cert_file = "c" ports { https = 1 }"#,
                 r#"tls_min_version = "tls13""#,
                 Kind::Tls,
             ),
             (r#"tls_min_version = "tls13" cert_file = "c""#, "ports { https = 1 }", Kind::Tls),
+            (
+                r#"tls { defaults { tls_min_version = "TLSv1_3" cert_file = "c" } https { tls_min_version = "TLSv1_2" } } ports { https = 1 }"#,
+                r#"tls { https { tls_min_version = "TLSv1_3" } }"#,
+                Kind::Tls,
+            ),
             (r#"discovery_max_stale = "0s""#, r#"discovery_max_stale = "5s""#, Kind::StaleReads),
             (r#"reconnect_timeout = "72h""#, r#"reconnect_timeout = "8h""#, Kind::FailedHosts),
             ("discard_check_output = true discard_check_output = false", "discard_check_output = true", Kind::Checks),

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     client::Client,
-    cmd::migrate::{consul::configuration, record::Dependencies},
+    cmd::migrate::record::Dependencies,
     file,
     json::{elements, text},
 };
@@ -138,12 +138,10 @@ impl<'h> Takeover<'h> {
 
     /// Returns whether the removal of Consul would delete this path.
     fn is_of_consul(&self, path: &Path) -> bool {
-        let service = &self.host.service;
-        let config = configuration::start_file(&service.arguments, &service.working_dir);
-        let is_inside = path.starts_with(&service.data_dir)
-            || config.is_some_and(|it| path.starts_with(file::parent(&it)))
-            || file::parent(path).iter().any(|name| name == "consul" || name == "consul.d");
-        is_inside && path.is_absolute() && !path.starts_with(COPIES) && file::parent(path).exists()
+        self.host.service.has_in_directories(path)
+            && path.is_absolute()
+            && !path.starts_with(COPIES)
+            && file::parent(path).exists()
     }
 
     /// Names what this text needs of Consul.
@@ -175,17 +173,29 @@ impl<'h> Takeover<'h> {
     fn add_own_file(&mut self, path: &Path, user: &User) -> anyhow::Result<()> {
         let Some(text) = read_text(path) else { return Ok(()) };
         let is_config = path == Path::new(CONFIG);
+        // A watch shows a certificate if Consul has only HTTPS.
+        let identity = self.host.identity.as_ref();
+        let is_identity = |file: &Path| identity.is_some_and(|it| file == it.cert || file == it.key);
         let mut copied = BTreeSet::new();
         for word in words(&text) {
             let source = Path::new(word);
             let is_plain = self.is_of_consul(source) && source.components().all(|it| it != Component::ParentDir);
-            let is_wanted = |it: &Metadata| is_plain && it.is_file() && (is_config || is_program(source, it));
+            let is_wanted = |it: &Metadata| {
+                is_plain && it.is_file() && (is_config || is_identity(source) || is_program(source, it))
+            };
             let Some(about) = fs::metadata(source).ok().filter(is_wanted) else { continue };
             let Some(content) = read_as(user, source) else { continue };
             let target = format!("{COPIES}{word}");
             let gid = user.gid.as_raw();
-            // A file has one group, so a second user of it keeps the original.
-            if self.copies.get(Path::new(&target)).is_some_and(|copy| copy.gid != gid) {
+            // A file has one group, so a second user of it keeps the original, unless that is public or its own.
+            if let Some(copy) = self.copies.get_mut(Path::new(&target)).filter(|copy| copy.gid != gid) {
+                if about.uid() == user.uid.as_raw() {
+                    copy.uid = about.uid();
+                    copied.insert(word);
+                } else if about.mode() & 0o004 != 0 {
+                    copy.mode |= about.mode() & 0o005;
+                    copied.insert(word);
+                }
                 continue;
             }
             self.found.taken_over.insert(format!("{word}: copied to {target}; renew or change it there"));
@@ -214,6 +224,8 @@ impl<'h> Takeover<'h> {
             return Ok(());
         };
         self.add_own_file(&path, &user)?;
+        let instance = unit.trim_start_matches("konsul-watch@").trim_end_matches(".service");
+        self.add_own_file(Path::new(&format!("/etc/konsul/watch-{instance}.conf")), &user)?;
         if !user.uid.is_root() {
             let name = &user.name;
             self.found.taken_over.insert(format!(

@@ -13,6 +13,7 @@ use crate::{
         seam::Target,
     },
     exit::unmet,
+    file,
     server::{ADMIN_SOCKET, Server},
     tls::{self, Identity},
 };
@@ -83,6 +84,14 @@ pub(super) fn guarded_client(unit: String, port: Port, target: Target, token: He
 }
 
 impl Service {
+    /// Returns whether this path is in a directory that is removed with Consul.
+    pub(super) fn has_in_directories(&self, path: &Path) -> bool {
+        let config = configuration::start_file(&self.arguments, &self.working_dir);
+        path.starts_with(&self.data_dir)
+            || config.is_some_and(|it| path.starts_with(file::parent(&it)))
+            || file::parent(path).iter().any(|name| name == "consul" || name == "consul.d")
+    }
+
     pub(super) fn configuration(&self) -> Vec<Document> {
         configuration::of_agent(&self.arguments, Path::new("/"), &self.working_dir)
     }

@@ -11,13 +11,15 @@ use crate::{
 };
 use anyhow::Context as _;
 use konsul_api::time::millis;
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 use toml::Value as Toml;
 
 pub(crate) const DEFAULT_TOKEN: &str = "/etc/konsul/default.token";
 const HEAD: &str = "# `konsulctl migrate prepare` wrote this file from the configuration of Consul. konsul.toml(5) describes all keys.\n\
                     # Until the switch, Konsul listens on other ports: see `systemctl cat konsul`.\n";
 pub(super) const RUNNING: &str = "the running Consul";
+/// The largest value of `dns.max_stale`. Consul's default, which configurations repeat, is ten years.
+const AGE_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 const USUAL: &str = "Consul's default";
 
 /// The properties of the running agent that its files do not show reliably.
@@ -152,6 +154,9 @@ fn converted(value: &str, form: Form) -> Option<Toml> {
         Form::Domain => value.trim_matches('.').into(),
         Form::Flag => value.parse::<bool>().ok()?.into(),
         Form::Number => number()?.into(),
+        Form::Limit => number()?.max(0).into(),
+        Form::Age if duration::parse_go(value).is_some_and(|age| age > AGE_MAX) => "0s".into(),
+        Form::Age => converted(value, Form::Duration)?,
         Form::Bytes => format!("{}B", number()?).into(),
         Form::Seconds => format!("{}s", number()?).into(),
         Form::SessionTtl => {
@@ -218,6 +223,13 @@ mod tests {
         ] {
             assert_eq!(config.0[key].0.to_string(), expected);
         }
+    }
+
+    #[test]
+    fn values_that_mean_no_limit_keep_their_meaning() {
+        assert_eq!(converted("87600h", Form::Age), Some("0s".into()));
+        assert_eq!(converted("1h", Form::Age), Some("3600s".into()));
+        assert_eq!(converted("-1", Form::Limit), Some(0.into()));
     }
 
     #[test]

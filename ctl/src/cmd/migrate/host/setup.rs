@@ -64,7 +64,7 @@ pub(crate) struct Setup {
 /// The parts of a setup that its steps add to.
 struct SetupDraft<'d> {
     documents: &'d [Document],
-    working_dir: &'d Path,
+    service: &'d Service,
     /// The ids of Consul's user and group.
     owner: (u32, u32),
     files: Vec<File>,
@@ -105,7 +105,7 @@ impl Setup {
             confirmed.unwrap_or_else(|| Membership::configured(&documents));
         let mut draft = SetupDraft {
             documents: &documents,
-            working_dir: &service.working_dir,
+            service: &service,
             owner: process.owner()?,
             files: Vec::new(),
             findings: settings::forecast(&documents),
@@ -270,7 +270,7 @@ impl SetupDraft<'_> {
         let mut checked = config.clone();
         for (name, key) in certificates {
             let Some((path, origin)) = of_tls(self.documents, name) else { continue };
-            let path = self.working_dir.join(path);
+            let path = self.service.working_dir.join(path);
             checked.set(key, path.display().to_string(), origin);
             config.set(key, self.readable(&path, name)?.display().to_string(), &format!("{name} in {origin}"));
         }
@@ -298,7 +298,7 @@ impl SetupDraft<'_> {
         // The sandbox of the service hides these directories.
         let is_hidden = ["/home", "/root", "/tmp", "/var/tmp"].iter().any(|dir| path.starts_with(dir));
         if !is_hidden && may_read((konsul.uid.as_raw(), konsul.gid.as_raw()))? {
-            if path.parent().is_some_and(|dir| dir.to_string_lossy().contains("consul")) {
+            if self.service.has_in_directories(path) {
                 self.findings
                     .push(Verdict::UntilFinish.on(path.display().to_string(), "Konsul reads it in Consul's directory"));
             }
