@@ -64,6 +64,47 @@ impl Value {
             Self::Object(members) => vec![members],
         }
     }
+
+    pub(crate) fn objects_mut(&mut self) -> Vec<&mut Members> {
+        match self {
+            Self::Text(_) | Self::Word(_) => Vec::new(),
+            Self::List(values) => values.iter_mut().flat_map(Self::objects_mut).collect(),
+            Self::Object(members) => vec![members],
+        }
+    }
+
+    fn written(&self, format: Format) -> String {
+        match self {
+            Self::Text(text) => quoted(text),
+            Self::Word(word) => word.clone(),
+            Self::List(values) => {
+                format!("[{}]", values.iter().map(|value| value.written(format)).collect::<Vec<_>>().join(", "))
+            }
+            Self::Object(fields) if format == Format::Hcl => format!("{{{}}}", written(fields, format)),
+            Self::Object(fields) => written(fields, format),
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Format {
+    Hcl,
+    Json,
+}
+
+/// Returns a file from which Consul reads these fields. Unlike [`Value::json`], this keeps repeated blocks and lists of blocks.
+pub(crate) fn written(fields: &Members, format: Format) -> String {
+    // HCL has no null, which means the same as an absent field.
+    let fields = fields.iter().filter(|(_, value)| !matches!(value, Value::Word(word) if word == "null"));
+    let sign = if format == Format::Hcl { " =" } else { ":" };
+    let lines: Vec<String> =
+        fields.map(|(name, value)| format!("{}{sign} {}", quoted(name), value.written(format))).collect();
+    if format == Format::Hcl { lines.join("\n") } else { format!("{{{}}}", lines.join(",\n")) }
+}
+
+/// HCL does not read escapes inside `${…}`, so the dollar sign becomes one itself.
+fn quoted(text: &str) -> String {
+    Json::from(text).to_string().replace('$', r"\u0024")
 }
 
 /// Returns a member. Consul ignores the case of its own names.
@@ -155,5 +196,13 @@ mod tests {
         crate::mangled::survive(&samples.map(Vec::from), |bytes| {
             drop(parse(&String::from_utf8_lossy(bytes)).map(|fields| Value::Object(fields).json()));
         });
+    }
+
+    #[test]
+    fn written_fields_are_read_unchanged() {
+        let fields = parse(r#"a "b" { c = [{ d = 1 }, {}] } a { e = "${f "g"}\n\x01" h = [true, 1.5] }"#).unwrap();
+        for format in [Format::Hcl, Format::Json] {
+            assert_eq!(parse(&written(&fields, format)).unwrap(), fields);
+        }
     }
 }

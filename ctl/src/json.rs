@@ -39,3 +39,14 @@ pub(crate) fn essence(value: &Value) -> Option<Value> {
     };
     (!is_empty).then(|| value.clone())
 }
+
+/// Returns the unknown fields of a row of Consul's catalog, given the known ones as words. Consul sets the indexes itself.
+pub(crate) fn unknown_in_row(row: &Value, known: &str) -> Vec<String> {
+    let is_known = |name: &str| known.split(' ').chain(["CreateIndex", "ModifyIndex"]).any(|word| word == name);
+    unknown_fields(row, is_known).into_iter().map(str::to_owned).collect()
+}
+
+/// Explains why a changed object with these unknown fields is not written to Consul.
+pub(crate) fn keeps_unknown(fields: &[String]) -> String {
+    format!("Consul keeps its own version, because Konsul lacks its {}", fields.join(", "))
+}

@@ -263,7 +263,7 @@ is_ready() { [[ $(on 1 konsulctl migrate status) == *"Next: sudo konsulctl migra
   wait_until "Consul serves" 30 serves consul 1 2 3 4 5
   # The check of db has begun with the status that it had in Konsul, and the file for that is gone.
   has_services db
-  on 5 test ! -e '/etc/consul.d/~konsul-migrate.json'
+  on 5 test ! -e '/etc/consul.d/~konsul-migrate.hcl'
   on 5 rm /srv/slow
   on 1 test ! -e /opt/consul/server_metadata.json
   [[ $(api 1 "$APP" GET acl/token/self | jq '.ModifyIndex == .CreateIndex') == true ]]

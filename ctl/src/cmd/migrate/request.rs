@@ -58,8 +58,8 @@ pub(crate) struct Switch {
 #[command(
     after_help = "Run it once, on any server. It starts Consul on other ports, copies keys, access control, services \
                   and queries to it, and gives it its ports. Konsul keeps running beside it, ready for another switch.\n\n\
-                  Services in Consul's configuration directory keep their health. Checks of a whole host, and those that \
-                  were registered through the API, are critical until Consul first runs them, except for TTL checks.\n\n\
+                  It writes only what has changed since the switch. Checks keep their status, and services their \
+                  tokens. What Consul cannot keep is listed before clients have to wait.\n\n\
                   Consul cannot receive sessions. Those that were created after the switch end, and their locks are free \
                   after twice their TTL and their lock delay. All hosts of Konsul have to take part; first remove those \
                   that are off or have no Consul. On a host that the switch left out, stop Consul until this command has \

@@ -105,6 +105,8 @@ pub(super) enum Task {
     CheckStartAside(Target),
     CopyServiceFiles,
     CopyRegistrationsToKonsul,
+    /// Finds what `back` would lose on this host, and changes nothing.
+    ForecastWayBack,
     CopyRegistrationsToConsul,
     /// Sends the same requests to both systems.
     Compare,

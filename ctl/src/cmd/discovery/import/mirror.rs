@@ -1,7 +1,7 @@
 //! Compares the catalogs of Consul and Konsul, and makes their external hosts and prepared queries equal, for `migrate`.
 
 use super::{
-    forecast,
+    changes, forecast,
     host::{self, Host, LIVENESS},
     inventory,
     plan::{self, Object, is_of_mesh, is_same_query},
@@ -141,13 +141,17 @@ impl Mirror {
             if before.is_some() && self.written.get(&name) == Some(&host) {
                 continue;
             }
+            let mut registrations = host.registrations(mark);
             if let Some(mut before) = before {
+                if self.to == To::Consul {
+                    registrations = changes::of_host(&before, registrations, report);
+                }
                 before.retain(|service| !is_of_mesh(service));
                 for row in before.surplus(&host) {
                     write("/v1/catalog/deregister", &row).await?;
                 }
             }
-            for registration in host.registrations(mark) {
+            for registration in registrations {
                 let request = ApiRequest::put("/v1/catalog/register").json(&registration)?;
                 if let Some(why) = transfer::refusal(&request, to).await? {
                     report.leave(&format!("a registration on {}", host.name()), &why);
@@ -172,17 +176,23 @@ impl Mirror {
             failovers.insert(path(query), query["Service"]["Failover"]["Datacenters"].take());
         }
         let wanted: Vec<Value> = from.list("/v1/query").await?;
-        let is_same = |one: &Value, other: &Value| {
-            one["Name"] == other["Name"] && (self.to == To::Consul || one["ID"] == other["ID"])
+        let is_same = |known: &Value, query: &Value| match self.to {
+            To::Konsul => known["Name"] == query["Name"] && known["ID"] == query["ID"],
+            To::Consul if wanted.iter().any(|it| it["ID"] == known["ID"]) => known["ID"] == query["ID"],
+            // Consul chooses the id of a new query itself.
+            To::Consul => known["Name"] == query["Name"] && existing.iter().all(|it| it["ID"] != query["ID"]),
         };
         for gone in existing.iter().filter(|known| !wanted.iter().any(|query| is_same(known, query))) {
             to.ask(&ApiRequest::delete(path(gone))).await?.bytes().await?;
         }
         for query in &wanted {
             let known = existing.iter().find(|known| is_same(known, query));
-            // Konsul hides the token of a query, so a changed one would look the same.
-            let is_comparable = self.to == To::Consul || text(query, "Token").is_empty();
-            if is_comparable && known.is_some_and(|known| is_same_query(known, query)) {
+            let is_skipped = known.is_some_and(|known| match self.to {
+                // Konsul hides the token of a query, so a changed one would look the same.
+                To::Konsul => text(query, "Token").is_empty() && is_same_query(known, query),
+                To::Consul => !changes::is_query_written(known, query, report),
+            });
+            if is_skipped {
                 continue;
             }
             for Item { what, verdict } in plan::query(query, &datacenter, &[]) {

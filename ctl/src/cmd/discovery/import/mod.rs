@@ -4,6 +4,7 @@
 //! import changes and removes only those entries. If a host has moved and registers its services in this cluster, the import no longer
 //! changes it.
 
+mod changes;
 mod forecast;
 mod host;
 mod inventory;

@@ -4,7 +4,7 @@ use super::process;
 use crate::{
     exit::usage,
     file,
-    hcl::{self, Members, Value},
+    hcl::{self, Format, Members, Value},
 };
 use anyhow::anyhow;
 use std::{
@@ -30,9 +30,9 @@ const FLAGS: [(&str, &str); 13] = [
 ];
 /// The names of a setting for HTTPS in the versions of Consul, the one that takes precedence first.
 const TLS_PREFIXES: [&str; 3] = ["tls.https.", "tls.defaults.", ""];
-const COMMAND_LINE: &str = "the command line";
-/// The file that the move adds to Consul's configuration for one start. Its name sorts last, so that its definitions apply.
-const START_FILE: &str = "~konsul-migrate.json";
+pub(crate) const COMMAND_LINE: &str = "the command line";
+/// The files that the move adds to Consul's configuration for one start. Their names sort first and last.
+pub(crate) const START_FILES: [&str; 2] = ["!konsul-migrate.hcl", "~konsul-migrate.hcl"];
 
 /// A file, or the flags of an agent.
 #[derive(Debug)]
@@ -151,11 +151,45 @@ fn stored_tokens(path: &Path, shown: &Path) -> Option<Document> {
     Some(Document { origin, settings: settings.map(as_settings) })
 }
 
-/// Returns the path of a file that an agent with these arguments would read as JSON, after those of its directories.
-pub(crate) fn start_file(arguments: &[String], cwd: &Path) -> Option<PathBuf> {
+/// Returns the directories that an agent with these arguments reads.
+pub(crate) fn dirs(arguments: &[String]) -> Vec<&Path> {
+    flags(arguments).into_iter().filter(|(flag, _)| *flag == "config-dir").map(|(_, dir)| Path::new(dir)).collect()
+}
+
+/// Returns the format in which an agent with these arguments reads a file whose name ends with `.hcl`.
+pub(crate) fn format(arguments: &[String]) -> Format {
+    if flags(arguments).contains(&("config-format", "json")) { Format::Json } else { Format::Hcl }
+}
+
+/// Returns arguments for the same configuration without its watches. `save` stores the rest of a file, and returns its path.
+pub(crate) fn without_watches(
+    arguments: &[String],
+    cwd: &Path,
+    mut save: impl FnMut(&Members) -> anyhow::Result<String>,
+) -> anyhow::Result<Vec<String>> {
+    let rest = |settings: &anyhow::Result<Members>| -> Option<Members> {
+        let settings = settings.as_ref().ok().filter(|it| hcl::member(it, "watches").is_some())?;
+        Some(settings.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("watches")).cloned().collect())
+    };
     let flags = flags(arguments);
-    let (_, dir) = flags.iter().rfind(|(flag, _)| *flag == "config-dir")?;
-    (!flags.contains(&("config-format", "hcl"))).then(|| cwd.join(dir).join(START_FILE))
+    let reads_all = flags.iter().any(|(flag, _)| *flag == "config-format");
+    let mut words = Vec::new();
+    for (flag, value) in flags {
+        let is_path = matches!(flag, "config-dir" | "config-file");
+        let documents = if is_path { read(&cwd.join(value), Path::new(value), reads_all) } else { Vec::new() };
+        if documents.iter().any(|it| rest(&it.settings).is_some()) {
+            for Document { origin, settings } in documents {
+                words.push(format!("-config-file={}", rest(&settings).map_or(Ok(origin), |rest| save(&rest))?));
+            }
+        } else if flag == "hcl"
+            && let Some(rest) = rest(&hcl::parse(value))
+        {
+            words.push(format!("-hcl={}", hcl::written(&rest, Format::Hcl)));
+        } else {
+            words.push(format!("-{flag}={value}"));
+        }
+    }
+    Ok(words)
 }
 
 /// Returns the name that a flag has in a file.
@@ -186,7 +220,7 @@ fn read(path: &Path, shown: &Path, reads_all: bool) -> Vec<Document> {
         Err(error) => return vec![Document { origin: shown.display().to_string(), settings: Err(unreadable(error)) }],
     };
     names.retain(|name| reads_all || name.extension().is_some_and(|end| end == "json" || end == "hcl"));
-    names.retain(|name| name != Path::new(START_FILE) && !path.join(name).is_dir());
+    names.retain(|name| !START_FILES.map(Path::new).contains(&name.as_path()) && !path.join(name).is_dir());
     names.sort();
     names.iter().map(|name| document(&path.join(name), &shown.join(name))).collect()
 }
@@ -218,5 +252,15 @@ mod tests {
         let flags = flags(&words);
         let named: Vec<String> = flags.iter().map(|(flag, value)| format!("{} {value}", setting(flag))).collect();
         assert_eq!(named, ["server true", "node_name n1", "ports.serf_wan -1", "data_dir /a=b", "ui true"]);
+    }
+
+    #[test]
+    fn only_the_files_with_watches_are_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("a.hcl"), "a = 1").unwrap();
+        fs::write(dir.path().join("b.json"), r#"{"b": 2, "watches": [{}]}"#).unwrap();
+        let words = ["-server", "-config-dir", ".", "-hcl", "c = 3 watches {}"].map(str::to_owned);
+        let found = without_watches(&words, dir.path(), |rest| Ok(hcl::written(rest, Format::Json))).unwrap();
+        assert_eq!(found, ["-server=true", "-config-file=./a.hcl", r#"-config-file={"b": 2}"#, r#"-hcl="c" = 3"#]);
     }
 }

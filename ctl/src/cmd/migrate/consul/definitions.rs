@@ -25,7 +25,7 @@ const COPY: &str = "as a definition in /etc/konsul/services.d";
 /// The handler of a watch that sends requests.
 const CURL: &str = "/usr/bin/curl";
 
-fn name(members: &Members) -> &str {
+pub(crate) fn name(members: &Members) -> &str {
     scalar(members, "id").filter(|id| !id.is_empty()).or_else(|| scalar(members, "name")).unwrap_or("without a name")
 }
 
@@ -50,11 +50,11 @@ fn is_of_servers(service: &Members) -> bool {
     name(service).eq_ignore_ascii_case("consul")
 }
 
-fn is_in_container(check: &Members) -> bool {
+pub(super) fn is_in_container(check: &Members) -> bool {
     check.iter().any(|(member, value)| is_one_of("dockercontainerid", member) && !is_empty(value))
 }
 
-fn blocks<'d>(documents: &'d [Document], names: [&str; 2]) -> Vec<&'d Members> {
+pub(crate) fn blocks<'d>(documents: &'d [Document], names: [&str; 2]) -> Vec<&'d Members> {
     names.into_iter().flat_map(|name| values(documents, name)).flat_map(|(value, _)| value.objects()).collect()
 }
 
@@ -96,7 +96,8 @@ pub(crate) fn file(documents: &[Document]) -> Json {
     let service = |members: &Members| {
         let own = |name| members.iter().filter(move |(member, _)| is_one_of(name, member));
         let mut service = converted(members, OF_SERVICE);
-        service["checks"] = checks(own("check").chain(own("checks")).flat_map(|(_, value)| value.objects()).collect());
+        // In the order in which Consul numbers them.
+        service["checks"] = checks(own("checks").chain(own("check")).flat_map(|(_, value)| value.objects()).collect());
         service
     };
     let services = in_force(documents, ["services", "service"]).into_iter();
@@ -111,39 +112,10 @@ pub(crate) fn omitted(documents: &[Document]) -> impl Iterator<Item = String> {
     services.chain(checks).filter(|finding| finding.loss().is_some()).map(|finding| finding.line())
 }
 
-/// Returns services in Consul's form, with the status that `status_of` returns for their id as the initial one of their checks.
-/// Omits those that this version cannot repeat completely.
-pub(crate) fn with_status(documents: &[Document], status_of: impl Fn(&str) -> Option<&'static str>) -> Vec<Json> {
-    let all = blocks(documents, ["services", "service"]);
-    let repeated = |members: &Members| {
-        let is_known = service(members).into_iter().all(|item| item.loss().is_none());
-        let is_unique = all.iter().filter(|other| name(other) == name(members)).count() == 1;
-        let status = status_of(name(members)).filter(|_| is_known && is_unique)?;
-        let check = |check: &Members| {
-            let mut check = check.clone();
-            // Consul has to expire a TTL check, whose last report is repeated after the start.
-            if member(&check, "ttl").is_none() {
-                check.retain(|(name, _)| !is_one_of("status", name));
-                check.push(("status".to_owned(), Value::Text(status.to_owned())));
-            }
-            Value::Object(check).json()
-        };
-        let others = members.iter().filter(|(name, value)| !is_one_of("check checks", name) && !is_empty(value));
-        let mut repeated = Value::Object(others.cloned().collect()).json();
-        for name in ["check", "checks"] {
-            let own = members.iter().filter(|(member, _)| is_one_of(name, member));
-            let own: Vec<Json> = own.flat_map(|(_, it)| it.objects()).filter(|it| !it.is_empty()).map(check).collect();
-            match (name, own.as_slice()) {
-                (_, []) => {}
-                ("check", [one]) => repeated[name] = one.clone(),
-                // Versions of Consul differ in what they make of several such blocks.
-                ("check", _) => return None,
-                _ => repeated[name] = own.into(),
-            }
-        }
-        Some(repeated)
-    };
-    all.iter().copied().filter_map(repeated).collect()
+/// Returns the fields of a service that do not come along.
+pub(crate) fn unknown_fields(service: &Members) -> Vec<String> {
+    let is_known = |name: &str| is_one_of("check checks kind", name) || is_one_of(OF_SERVICE, name);
+    service.iter().filter(|(name, value)| !is_known(name) && !is_empty(value)).map(|(name, _)| name.clone()).collect()
 }
 
 pub(super) fn service(members: &Members) -> Vec<Finding> {
@@ -274,23 +246,12 @@ mod tests {
     use crate::hcl;
 
     #[test]
-    fn a_healthy_service_is_repeated_whole_or_not_at_all() {
-        let text = r#"service { name = "a" token = "s" check { tcp = "h:1" Status = "critical" } checks = [{ ttl = "1s" }] }
-                      service { name = "mesh" connect { sidecar_service {} } check { tcp = "h:1" } }
-                      service { name = "down" check { tcp = "h:1" } } service { name = "twice" } service { name = "twice" }"#;
-        let documents = [Document { origin: String::new(), settings: hcl::parse(text) }];
-        let expected = json!({ "name": "a", "token": "s", "check": { "tcp": "h:1", "status": "passing" },
-            "checks": [{ "ttl": "1s" }] });
-        assert_eq!(with_status(&documents, |id| (id != "down").then_some("passing")), [expected]);
-    }
-
-    #[test]
     fn the_file_has_only_what_konsul_accepts() {
         let text = r#"service { name = "consul" } service { name = "a" port = 2 } check { id = "c" ttl = "1s" }
                       service { Name = "a" port = 1 token = "s" meta { Rack = "1" } connect { sidecar_service {} }
                                 checks = [{ ttl = "1s" }, { docker_container_id = "c" }] check { tcp = "h:1" } }
                       service { name = "p" kind = "mesh-gateway" } check { id = "c" args = ["x"] novel = 1 }"#;
-        let checks = json!([{ "tcp": "h:1" }, { "ttl": "1s" }]);
+        let checks = json!([{ "ttl": "1s" }, { "tcp": "h:1" }]);
         let expected = json!({ "services": [{ "name": "a", "port": 1, "meta": { "Rack": "1" }, "checks": checks }],
             "checks": [{ "id": "c", "args": ["x"] }] });
         assert_eq!(file(&[Document { origin: String::new(), settings: hcl::parse(text) }]), expected);

@@ -7,4 +7,6 @@ pub(super) mod finding;
 pub(super) mod objects;
 pub(super) mod process;
 pub(super) mod raft;
+pub(super) mod restart;
 pub(super) mod settings;
+pub(super) mod stored;

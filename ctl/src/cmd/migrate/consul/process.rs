@@ -10,6 +10,8 @@ use std::{
 
 /// The state of a listening socket in `/proc/net/tcp`.
 const LISTENING: &str = "0A";
+/// The directories that the move may add to the arguments of an agent, before and after those of the operator.
+pub(crate) const ADDED_DIRS: [&str; 2] = ["/run/konsul-migrate-first", "/run/konsul-migrate-last"];
 
 /// A process of `consul agent`.
 #[derive(Debug, Clone)]
@@ -27,7 +29,8 @@ pub(crate) fn agents() -> anyhow::Result<Vec<Process>> {
         // Other entries are not processes, or have ended meanwhile.
         let Ok(line) = fs::read(dir.join("cmdline")) else { continue };
         let line = String::from_utf8_lossy(&line);
-        let words: Vec<&str> = line.split_terminator('\0').collect();
+        let is_added = |word: &str| word.strip_prefix("-config-dir=").is_some_and(|dir| ADDED_DIRS.contains(&dir));
+        let words: Vec<&str> = line.split_terminator('\0').filter(|word| !is_added(word)).collect();
         if let [program, "agent", arguments @ ..] = words.as_slice()
             && Path::new(program).ends_with("consul")
         {

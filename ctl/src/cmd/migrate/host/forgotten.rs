@@ -2,20 +2,24 @@
 
 use super::{
     installation::Installation,
-    registrations::{Registrations, has_own_tags, of_konsul},
+    registrations::{Registration, of_konsul, send_as},
 };
 use crate::{
     client::{ApiRequest, Client},
-    cmd::migrate::{consul::definitions, seam::Target},
+    cmd::migrate::{
+        consul::{definitions, stored::Stored},
+        seam::Target,
+    },
     json::{elements, only},
     path::Path,
 };
-use serde_json::Value;
+use anyhow::bail;
+use serde_json::{Value, json};
 
-/// Consul stores the last report of each TTL check, but does not load it for a service of its files. That would be critical until its
-/// next report.
+/// Consul stores the last report of each TTL check, but does not load it for a service of its files. That lacks its output, and also its
+/// status if the start files were not used.
 pub(super) async fn repeat_reports(host: &Installation) -> anyhow::Result<()> {
-    let reports = Registrations::of_consul(&host.service.data_dir)?.reports;
+    let reports = Stored::read(&host.service.data_dir)?.reports;
     if reports.is_empty() {
         return Ok(());
     }
@@ -24,9 +28,10 @@ pub(super) async fn repeat_reports(host: &Installation) -> anyhow::Result<()> {
         let checks: Value = consul.get("/v1/agent/checks").await?;
         for (id, report) in &reports {
             let check = &checks[id];
-            if check["ServiceID"] == service && check["Type"] == "ttl" && check["Status"] != report["Status"] {
+            let is_lacking = check["Output"] == "" && only(check, &["Status", "Output"]) != report.body();
+            if check["ServiceID"] == service && check["Type"] == "ttl" && is_lacking {
                 let request = ApiRequest::put(Path::below("/v1/agent/check/update/", id));
-                consul.ask(&request.json(&only(report, &["Status", "Output"]))?).await?.bytes().await?;
+                consul.ask(&request.json(&report.body())?).await?.bytes().await?;
             }
         }
     }
@@ -34,11 +39,19 @@ pub(super) async fn repeat_reports(host: &Installation) -> anyhow::Result<()> {
 }
 
 /// A restarted agent may report a check before it has read the catalog. That overwrites the tags that clients have changed there.
-pub(super) async fn repeat_tags(konsul: &Client, consul: &Client) -> anyhow::Result<()> {
-    let (rows, services) = (of_konsul(konsul).await?, consul.get::<Value>("/v1/agent/services").await?);
-    for (id, body) in Registrations::of(elements(&rows, "Services").iter().filter(has_own_tags), [].iter()).services {
-        if services[&id].is_object() {
-            consul.ask(&ApiRequest::put("/v1/agent/service/register").json(&body)?).await?.bytes().await?;
+pub(super) async fn repeat_tags(host: &Installation, konsul: &Client, consul: &Client) -> anyhow::Result<()> {
+    let rows = of_konsul(konsul).await?;
+    let running: Value = consul.get("/v1/agent/services").await?;
+    // The data directory has the tags of the other services.
+    for (id, known) in Registration::in_files(&host.service.configuration()) {
+        let Some(row) = rows.services.iter().find(|row| row.service.id == id) else { continue };
+        let differs = running[&id].is_object() && elements(&running[&id], "Tags") != row.service.tags;
+        if row.service.enable_tag_override && differs && known.unknown_fields.is_empty() {
+            let body = Registration::of_service(&json!(row.service)).body;
+            let request = ApiRequest::put("/v1/agent/service/register").json(&body)?;
+            if let Some(why) = send_as(known.token.as_deref(), &request, consul).await? {
+                bail!("set the tags of the service {id}: {why}");
+            }
         }
     }
     Ok(())

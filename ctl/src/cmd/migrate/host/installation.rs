@@ -86,9 +86,8 @@ pub(super) fn guarded_client(unit: String, port: Port, target: Target, token: He
 impl Service {
     /// Returns whether this path is in a directory that is removed with Consul.
     pub(super) fn has_in_directories(&self, path: &Path) -> bool {
-        let config = configuration::start_file(&self.arguments, &self.working_dir);
         path.starts_with(&self.data_dir)
-            || config.is_some_and(|it| path.starts_with(file::parent(&it)))
+            || configuration::dirs(&self.arguments).iter().any(|dir| path.starts_with(self.working_dir.join(dir)))
             || file::parent(path).iter().any(|name| name == "consul" || name == "consul.d")
     }
 

@@ -12,14 +12,14 @@ use super::{
     removal,
     service_files::{self, ServiceFiles},
     setup::Setup,
-    substitute, units,
+    substitute, units, way_back,
 };
 use crate::{
     client::{ApiRequest, Client},
     cmd::migrate::{
         consul::raft::Raft,
         loss::{LossKind, Losses},
-        record::{Dependencies, Ending, State},
+        record::{Dependencies, Ending, State, Step},
         seam::{Effect, HostEffects, Marker, RelayAction, Target, Task},
     },
 };
@@ -142,10 +142,17 @@ impl HostEffects for LiveHost<'_> {
             }
             Task::CopyRegistrationsToConsul => {
                 let consul = self.consul(Target::ConsulAside, state).await?;
-                losses.add(LossKind::Catalog, Copier::default().copy_to_consul(host, konsul, &consul).await?);
+                losses.add(LossKind::Catalog, way_back::copy_to_consul(host, konsul, &consul).await?);
             }
-            Task::WriteInitialStatus => initial_status::write(host, konsul).await?,
-            Task::RemoveInitialStatus => initial_status::remove(host)?,
+            Task::WriteInitialStatus => {
+                let is_aside = state.step.pauses_clients() || state.step == Step::StartingConsul;
+                initial_status::write(host, konsul, is_aside).await?;
+            }
+            Task::ForecastWayBack => {
+                losses.add(LossKind::Catalog, way_back::forecast(host, konsul).await?);
+                losses.add(LossKind::Catalog, initial_status::forecast(host, konsul).await?);
+            }
+            Task::RemoveInitialStatus => initial_status::remove(host).await?,
             Task::StartSubstitute => {
                 service_files::adopt(host)?;
                 substitute::start(host).await?;
@@ -154,7 +161,7 @@ impl HostEffects for LiveHost<'_> {
             Task::RemoveMigration => removal::remove_service(host).await?,
             Task::SnapshotConsul => self.snapshot_consul(state).await?,
             Task::RepeatReports => forgotten::repeat_reports(host).await?,
-            Task::RepeatTags => forgotten::repeat_tags(konsul, &self.consul(Target::Owner, state).await?).await?,
+            Task::RepeatTags => forgotten::repeat_tags(host, konsul, &self.consul(Target::Owner, state).await?).await?,
         }
         Ok(losses)
     }
@@ -174,7 +181,7 @@ impl HostEffects for LiveHost<'_> {
     async fn has_consul_started(&mut self, target: Target) -> anyhow::Result<bool> {
         let has_started = self.host.has_started(target).await;
         if has_started {
-            initial_status::remove(self.host)?;
+            initial_status::complete(self.host, target).await?;
         } else {
             initial_status::give_up_if_late(self.host).await?;
         }

@@ -1,6 +1,7 @@
 //! The files and drop-ins that record the state of the move on this host.
 
 use super::{
+    initial_status,
     installation::Installation,
     ports::Protocol,
     system::{Readers, command_line, own, remove, save},
@@ -79,7 +80,7 @@ impl Installation {
                 // A newer server refuses to start if this file is older than `server_rejoin_age_max`. That guards against a single
                 // outdated server, but here all have paused together. Consul creates the file again.
                 remove(&self.service.data_dir.join("server_metadata.json"))?;
-                self.consul_aside_settings()
+                self.consul_aside_settings(&self.service.arguments_aside()?)
             }
             Marker::KonsulAside => {
                 self.move_sockets_aside()?;
@@ -95,7 +96,8 @@ impl Installation {
         if marker == Marker::KonsulAside {
             Protocol::ALL.into_iter().try_for_each(|protocol| remove(&socket_drop_in(protocol)))?;
         }
-        remove(&self.marker_path(marker))
+        remove(&self.marker_path(marker))?;
+        if marker == Marker::ConsulAside { initial_status::remove_copies() } else { Ok(()) }
     }
 
     fn protocols(&self) -> impl Iterator<Item = Protocol> {
@@ -128,12 +130,12 @@ impl Installation {
         settings
     }
 
-    fn consul_aside_settings(&self) -> String {
+    fn consul_aside_settings(&self, arguments: &[String]) -> String {
         let mut protocols: Vec<Protocol> = self.protocols().collect();
         protocols.extend(Some(self.api.protocol).filter(|it| !protocols.contains(it)));
         let flags: Vec<String> =
             protocols.iter().map(|it| format!("-{}-port={}", it.name(), it.consul_aside())).collect();
-        let words = self.service.arguments.iter().chain(&flags).map(String::as_str);
+        let words = arguments.iter().chain(&flags).map(String::as_str);
         // By default, an election takes five times as long.
         let words = words.chain(["-hcl=performance { raft_multiplier = 1 }"]);
         let line = command_line([self.service.binary.as_str(), "agent"].into_iter().chain(words));

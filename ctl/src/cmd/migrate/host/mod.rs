@@ -13,6 +13,7 @@ mod probe;
 mod registrations;
 mod relay;
 pub(super) mod removal;
+mod saved_checks;
 mod service_files;
 mod setup;
 mod substitute;
@@ -20,6 +21,7 @@ mod surroundings;
 pub(super) mod system;
 mod units;
 pub(super) mod validation;
+mod way_back;
 
 pub(super) use installation::{Installation, konsul};
 pub(super) use live::LiveHost;

@@ -1,158 +1,180 @@
 //! Copies the services and checks of this host between its agent of Consul and Konsul.
-//!
-//! Consul's API does not return the definitions of checks, so they are read from its data directory. That also works when it has ended.
 
-use super::{installation::Installation, service_files::FILE};
+use super::installation::Installation;
 use crate::{
-    client::{ApiRequest, Client},
+    client::{ApiRequest, Client, ClientError},
     cmd::{
-        migrate::consul::definitions,
+        migrate::consul::{
+            configuration::Document,
+            definitions,
+            stored::{OF_REFUSED_SERVICE, OF_SERVICE, Stored, TtlReport, job_fields},
+        },
         transfer::{self, Report},
     },
-    duration::now_ms,
-    file,
-    json::{elements, essence, only, text},
+    hcl,
+    json::{essence, only, text},
     path::Path as ApiPath,
 };
-use anyhow::{Context as _, bail};
+use konsul_api::migration::{CheckState, Definitions};
 use serde_json::{Value, json};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
-    path::Path,
+    fmt,
 };
 
-const OF_SERVICE: [&str; 8] =
-    ["ID", "Tags", "Address", "Port", "Meta", "TaggedAddresses", "Weights", "EnableTagOverride"];
-/// Members of a stored definition that the check itself has, too, or that concern only the service mesh and containers.
-const NOT_OF_CHECK: [&str; 7] = ["CheckID", "Name", "Status", "Notes", "ProxyHTTP", "ProxyGRPC", "Shell"];
+/// A service or a check, by its id. Services sort first, because checks need them.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Subject {
+    Service(String),
+    Check(String),
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Registration {
+    /// The body of the request that registers it.
+    pub(super) body: Value,
+    /// The token that it has in Consul.
+    pub(super) token: Option<String>,
+    /// The fields that it has in Consul, and not in Konsul.
+    pub(super) unknown_fields: Vec<String>,
+}
 
 /// The registrations of one agent, in the form of requests to another one.
 #[derive(Debug, Default)]
 pub(super) struct Registrations {
-    pub(super) services: BTreeMap<String, Value>,
-    checks: BTreeMap<String, Value>,
+    pub(super) all: BTreeMap<Subject, Registration>,
     /// The last report of each TTL check.
-    pub(super) reports: BTreeMap<String, Value>,
+    reports: BTreeMap<String, TtlReport>,
     /// The reasons, by the id of the service; empty: the host.
-    maintenance: BTreeMap<String, String>,
+    pub(super) maintenance: BTreeMap<String, String>,
 }
 
 /// Copies in one direction, again and again. It sends only what has changed.
 #[derive(Debug, Default)]
 pub(super) struct Copier {
-    /// The last body of each request, by its subject.
-    sent: BTreeMap<String, Value>,
+    /// The bodies that the receiver has.
+    pub(super) registered: BTreeMap<Subject, Value>,
+    reported: BTreeMap<String, TtlReport>,
+}
+
+impl Subject {
+    fn kind(&self) -> &'static str {
+        match self {
+            Self::Service(_) => "service",
+            Self::Check(_) => "check",
+        }
+    }
+
+    pub(super) fn id(&self) -> &str {
+        let (Self::Service(id) | Self::Check(id)) = self;
+        id
+    }
+
+    pub(super) fn registration(&self, body: &Value) -> anyhow::Result<ApiRequest> {
+        ApiRequest::put(format!("/v1/agent/{}/register", self.kind())).json(body)
+    }
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} {}", self.kind(), self.id())
+    }
+}
+
+impl Registration {
+    pub(super) fn of_service(service: &Value) -> Self {
+        let mut body = only(service, &[&OF_SERVICE[..], &OF_REFUSED_SERVICE].concat());
+        body["Name"] = service["Service"].clone();
+        Self { body: without_empty(body), ..Self::default() }
+    }
+
+    /// Returns the services of Consul's files by id. Of the body, they have only their tags.
+    pub(super) fn in_files(documents: &[Document]) -> BTreeMap<String, Self> {
+        let services = definitions::blocks(documents, ["service", "services"]).into_iter();
+        let one = |(service, (id, token)): (_, (&str, &str))| {
+            let body = json!({ "Tags": hcl::member(service, "tags").map(hcl::Value::texts) });
+            let unknown_fields = definitions::unknown_fields(service);
+            (id.to_owned(), Self { body, token: Some(token.to_owned()), unknown_fields })
+        };
+        services.zip(definitions::tokens(documents)).map(one).collect()
+    }
+
+    pub(super) fn is_refused_service(&self) -> bool {
+        OF_REFUSED_SERVICE.iter().any(|field| self.body.get(field).is_some())
+    }
+
+    /// Returns the service of a check.
+    pub(super) fn service(&self) -> Subject {
+        Subject::Service(text(&self.body, "ServiceID").to_owned())
+    }
 }
 
 impl Registrations {
-    /// Converts rows in the form of Consul's files. Konsul returns the same form.
-    pub(super) fn of<'v>(services: impl Iterator<Item = &'v Value>, checks: impl Iterator<Item = &'v Value>) -> Self {
-        let mut all = Self::default();
-        for service in services.map(|row| &row["Service"]) {
-            let mut body = only(service, &OF_SERVICE);
-            // Konsul refuses a service with one of the last three, which names the loss.
-            for (member, stored) in
-                [("Name", "Service"), ("Kind", "Kind"), ("Ports", "Ports"), ("SocketPath", "SocketPath")]
-            {
-                body[member] = service[stored].clone();
-            }
-            all.services.insert(text(service, "ID").to_owned(), without_empty(body));
+    fn add_check(&mut self, check: &CheckState, job: Option<&Value>, rest: Registration) {
+        let CheckState { id, name, notes, service_id, .. } = check;
+        if let Some(job) = job {
+            let mut body = without_empty(json!({ "ID": id, "Name": name, "Notes": notes, "ServiceID": service_id }));
+            job_fields(job).into_iter().for_each(|(name, value)| body[name] = value);
+            self.all.insert(Subject::Check(id.clone()), Registration { body, ..rest });
+        } else if id == "_node_maintenance" || id.starts_with("_service_maintenance:") {
+            self.maintenance.insert(service_id.clone(), notes.clone());
         }
-        for row in checks {
-            let check = &row["Check"];
-            if row["ChkType"].is_object() {
-                all.checks.insert(text(check, "CheckID").to_owned(), check_body(check, &row["ChkType"]));
-            } else if ["_node_maintenance", "_service_maintenance:"]
-                .iter()
-                .any(|id| text(check, "CheckID").starts_with(id))
-            {
-                all.maintenance.insert(text(check, "ServiceID").to_owned(), text(check, "Notes").to_owned());
-            }
-        }
-        all
     }
 
-    /// Reads what clients have registered through Consul's API.
-    pub(super) fn of_consul(data_dir: &Path) -> anyhow::Result<Self> {
-        let mut all = Self::of(rows(&data_dir.join("services"))?.iter(), rows(&data_dir.join("checks"))?.iter());
-        for mut state in rows(&data_dir.join("checks/state"))? {
-            if state["Expires"].as_u64().is_some_and(|end| end < now_ms() / 1000) {
-                (state["Status"], state["Output"]) = ("critical".into(), "TTL expired".into());
-            }
-            all.reports.insert(text(&state, "CheckID").to_owned(), state);
+    pub(super) fn of_konsul(rows: &Definitions) -> Self {
+        let mut own = Self::default();
+        for row in &rows.services {
+            own.all.insert(Subject::Service(row.service.id.clone()), Registration::of_service(&json!(row.service)));
         }
-        Ok(all)
+        for row in &rows.checks {
+            own.add_check(&row.check, row.job.as_ref(), Registration::default());
+            if row.is_ttl() {
+                own.reports.insert(row.check.id.clone(), TtlReport { check: row.check.clone(), expires: None });
+            }
+        }
+        own
+    }
+
+    pub(super) fn of_consul(stored: Stored) -> Self {
+        let mut own = Self { reports: stored.reports, ..Self::default() };
+        for (id, row) in stored.services {
+            let body = Registration::of_service(&row.service).body;
+            let unknown_fields = row.unknown_fields();
+            own.all.insert(Subject::Service(id), Registration { body, token: Some(row.token), unknown_fields });
+        }
+        for row in stored.checks.into_values() {
+            let unknown_fields = row.unknown_fields();
+            let rest = Registration { body: Value::Null, token: Some(row.token), unknown_fields };
+            own.add_check(&row.check, row.job.as_ref(), rest);
+        }
+        own
     }
 }
 
-/// Omits the empty members, which the receiving version may not know.
+/// Omits the empty fields, which the receiving version may not know.
 fn without_empty(mut body: Value) -> Value {
-    body.as_object_mut().into_iter().for_each(|members| members.retain(|_, value| essence(value).is_some()));
+    let has_keys = |value: &Value| value.as_object().is_some_and(|it| !it.is_empty());
+    body.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, it| has_keys(it) || essence(it).is_some()));
     body
 }
 
-fn check_body(check: &Value, definition: &Value) -> Value {
-    let mut body = only(check, &["Name", "Notes", "ServiceID"]);
-    body["ID"] = check["CheckID"].clone();
-    for (member, value) in definition.as_object().into_iter().flatten() {
-        let is_default = member == "FailuresBeforeWarning" && *value == definition["FailuresBeforeCritical"];
-        if !NOT_OF_CHECK.contains(&member.as_str()) && !is_default {
-            body[member] = value.clone();
-        }
-    }
-    let mut body = without_empty(body);
-    // Its default is true.
-    if !text(&body, "H2PING").is_empty() {
-        body["H2PingUseTLS"] = definition["H2PingUseTLS"].clone();
-    }
-    body
-}
-
-/// Reads the files in a directory of Consul.
-fn rows(dir: &Path) -> anyhow::Result<Vec<Value>> {
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.with_context(|| format!("list {}", dir.display()))?,
-    };
-    let mut rows = Vec::new();
-    for entry in entries {
-        let path = entry.with_context(|| format!("list {}", dir.display()))?.path();
-        if path.is_dir() || path.to_string_lossy().ends_with("tmp") {
-            continue;
-        }
-        match file::read_regular(&path) {
-            // Like Consul, this ignores a file that a power cut has damaged.
-            Ok(bytes) => rows.extend(serde_json::from_slice::<Value>(&bytes)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error).with_context(|| format!("read {}", path.display())),
-        }
-    }
-    Ok(rows)
-}
-
-/// Returns the definitions in Consul's files.
-fn in_files(installation: &Installation) -> anyhow::Result<Value> {
-    let documents = installation.service.configuration();
-    for document in &documents {
-        if let Err(error) = &document.settings {
-            bail!("read {}: {error}", document.origin);
-        }
-    }
-    Ok(definitions::file(&documents))
-}
-
-pub(super) async fn of_konsul(konsul: &Client) -> anyhow::Result<Value> {
+pub(super) async fn of_konsul(konsul: &Client) -> anyhow::Result<Definitions> {
     Ok(konsul.get("/v1/internal/migration/definitions").await?)
 }
 
-pub(super) fn is_ttl(row: &&Value) -> bool {
-    !text(&row["ChkType"], "TTL").is_empty()
-}
-
-/// Returns whether clients may have changed the tags of this service in the catalog.
-pub(super) fn has_own_tags(row: &&Value) -> bool {
-    row["Service"]["EnableTagOverride"] == true
+/// Sends a request with this token, which Consul then keeps for the registration. If there is none, or it is refused, uses that of `agent`.
+pub(super) async fn send_as(
+    token: Option<&str>,
+    request: &ApiRequest,
+    agent: &Client,
+) -> anyhow::Result<Option<String>> {
+    if let Some(token) = token {
+        match transfer::refusal(request, &agent.again().by(Some(token.parse()?))).await {
+            Err(error) if error.downcast_ref().and_then(ClientError::status) == Some(403) => {}
+            result => return result,
+        }
+    }
+    transfer::refusal(request, agent).await
 }
 
 impl Copier {
@@ -162,117 +184,87 @@ impl Copier {
         installation: &Installation,
         konsul: &Client,
     ) -> anyhow::Result<Vec<String>> {
-        let mut wanted = Registrations::of_consul(&installation.service.data_dir)?;
-        let rows = of_konsul(konsul).await?;
-        let of_api = |member| elements(&rows, member).iter().filter(|row| row["IsInFile"] != true);
-        let of_ttl = elements(&rows, "Checks").iter().filter(is_ttl).map(|row| text(&row["Check"], "CheckID"));
-        let of_ttl: BTreeSet<&str> = of_ttl.collect();
+        let mut wanted = Registrations::of_consul(Stored::read(&installation.service.data_dir)?);
+        let mut rows = of_konsul(konsul).await?;
         // `back` has registered these only for their tags.
-        for row in elements(&rows, "Services").iter().filter(|row| row["IsInFile"] == true && has_own_tags(row)) {
-            wanted.services.remove(text(&row["Service"], "ID"));
+        for row in rows.services.iter().filter(|row| row.is_in_file && row.service.enable_tag_override) {
+            wanted.all.remove(&Subject::Service(row.service.id.clone()));
         }
         // Consul keeps the last report of a check that was removed from its files.
-        wanted.reports.retain(|id, _| of_ttl.contains(id.as_str()) || wanted.checks.contains_key(id));
-        self.apply(&wanted, &Registrations::of(of_api("Services"), of_api("Checks")), konsul).await
-    }
-
-    /// Gives Consul the services and checks of Konsul, except for those that its own files define. Returns what stays behind.
-    pub(super) async fn copy_to_consul(
-        &mut self,
-        installation: &Installation,
-        konsul: &Client,
-        consul: &Client,
-    ) -> anyhow::Result<Vec<String>> {
-        let files = in_files(installation)?;
-        let ids = |member| -> BTreeSet<&str> {
-            let id = |it| Some(text(it, "id")).filter(|id| !id.is_empty()).unwrap_or_else(|| text(it, "name"));
-            elements(&files, member).iter().map(id).collect()
-        };
-        let (services, checks) = (ids("services"), ids("checks"));
-        let rows = of_konsul(konsul).await?;
-        let is_known = |row: &&Value| {
-            let check = &row["Check"];
-            let is_of_service =
-                services.contains(text(&row["Service"], "ID")) || services.contains(text(check, "ServiceID"));
-            let is_same = row["IsInFile"] == true && !has_own_tags(row);
-            is_same && (is_of_service || checks.contains(text(check, "CheckID")))
-        };
-        let new = |member| elements(&rows, member).iter().filter(|row| !is_known(row));
-        let mut wanted = Registrations::of(new("Services"), new("Checks"));
-        let reports = elements(&rows, "Checks").iter().filter(is_ttl).map(|row| &row["Check"]);
-        wanted.reports = reports.map(|check| (text(check, "CheckID").to_owned(), check.clone())).collect();
-        let mut losses =
-            self.apply(&wanted, &Registrations::of_consul(&installation.service.data_dir)?, consul).await?;
-        if fs::read(FILE).ok().and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok()).as_ref() != Some(&files) {
-            losses.push(format!("the changes in {FILE}: Consul uses its own files, which differ"));
+        let of_ttl: BTreeSet<&String> =
+            rows.checks.iter().filter(|row| row.is_ttl()).map(|row| &row.check.id).collect();
+        wanted.reports.retain(|id, _| of_ttl.contains(id) || wanted.all.contains_key(&Subject::Check(id.clone())));
+        rows.services.retain(|row| !row.is_in_file);
+        rows.checks.retain(|row| !row.is_in_file);
+        let mut losses = Vec::new();
+        for (subject, it) in &mut wanted.all {
+            it.token = None;
+            if matches!(subject, Subject::Service(_)) && !it.unknown_fields.is_empty() && !it.is_refused_service() {
+                losses.push(format!("{} of {subject}: Konsul does not support it", it.unknown_fields.join(", ")));
+            }
         }
+        losses.extend(self.apply(&wanted, &Registrations::of_konsul(&rows), konsul).await?);
         Ok(losses)
     }
 
-    async fn apply(
+    pub(super) async fn apply(
         &mut self,
         wanted: &Registrations,
         existing: &Registrations,
         agent: &Client,
     ) -> anyhow::Result<Vec<String>> {
-        let path = |action: &str, id: &str| ApiPath::below(&format!("/v1/agent/{action}/"), id);
         let mut report = Report::default();
-        let mut send = async |what: &str, request: ApiRequest| {
-            let refusal = transfer::refusal(&request, agent).await?;
-            refusal.iter().for_each(|why| report.leave(what, why));
+        let mut send = async |what: String, token: Option<&str>, request: ApiRequest| {
+            let refusal = send_as(token, &request, agent).await?;
+            refusal.iter().for_each(|why| report.leave(&what, why));
             anyhow::Ok(refusal.is_none())
         };
-        let kinds = [("service", &wanted.services, &existing.services), ("check", &wanted.checks, &existing.checks)];
-        // A service takes its checks with it.
-        for (kind, wanted, existing) in kinds.into_iter().rev() {
-            for id in existing.keys().filter(|id| !wanted.contains_key(*id)) {
-                send(
-                    &format!("the removal of the {kind} {id}"),
-                    ApiRequest::put(path(&format!("{kind}/deregister"), id)),
-                )
-                .await?;
-            }
+        let is_gone = |subject: &Subject| existing.all.contains_key(subject) && !wanted.all.contains_key(subject);
+        // A service takes its checks with it. Without them, it would be healthy for a moment.
+        for (subject, _) in existing.all.iter().filter(|(subject, it)| is_gone(subject) && !is_gone(&it.service())) {
+            let path = ApiPath::below(&format!("/v1/agent/{}/deregister/", subject.kind()), subject.id());
+            send(format!("the removal of the {subject}"), None, ApiRequest::put(path)).await?;
         }
-        for (kind, wanted, existing) in kinds {
-            for (id, body) in wanted {
-                let what = format!("{kind} {id}");
-                let is_current = existing.contains_key(id) && self.sent.get(&what) == Some(body);
-                if !is_current && send(&what, ApiRequest::put(format!("/v1/agent/{kind}/register")).json(body)?).await?
-                {
-                    self.sent.remove(&format!("the status of the {what}"));
-                    self.sent.insert(what, body.clone());
-                }
+        self.registered.retain(|subject, _| existing.all.contains_key(subject));
+        self.reported.retain(|id, _| wanted.reports.contains_key(id));
+        for (subject, Registration { body, token, .. }) in &wanted.all {
+            let is_current = self.registered.get(subject) == Some(body);
+            if !is_current && send(subject.to_string(), token.as_deref(), subject.registration(body)?).await? {
+                self.reported.remove(subject.id());
+                self.registered.insert(subject.clone(), body.clone());
             }
         }
         for (id, state) in &wanted.reports {
-            let what = format!("the status of the check {id}");
-            let body = json!({ "Status": state["Status"], "Output": state["Output"] });
-            if self.sent.get(&what) != Some(state)
-                && send(&what, ApiRequest::put(path("check/update", id)).json(&body)?).await?
+            let request = ApiRequest::put(ApiPath::below("/v1/agent/check/update/", id)).json(&state.body())?;
+            if self.reported.get(id) != Some(state)
+                && send(format!("the status of the check {id}"), None, request).await?
             {
-                self.sent.insert(what, state.clone());
+                self.reported.insert(id.clone(), state.clone());
             }
         }
         for id in wanted.maintenance.keys().chain(existing.maintenance.keys()) {
-            let reason = wanted.maintenance.get(id);
-            let is_gone = existing.services.contains_key(id) && !wanted.services.contains_key(id);
-            if reason.is_some() != existing.maintenance.contains_key(id) && !is_gone {
-                let path =
-                    if id.is_empty() { ApiPath::new("/v1/agent/maintenance") } else { path("service/maintenance", id) };
-                send(
-                    "a maintenance",
-                    ApiRequest::put(path.with("enable", &reason.is_some()).with_some("reason", reason)),
-                )
-                .await?;
+            let differs = wanted.maintenance.contains_key(id) != existing.maintenance.contains_key(id);
+            if differs && !is_gone(&Subject::Service(id.clone())) {
+                send("a maintenance".to_owned(), None, maintenance(id, wanted)).await?;
             }
         }
         Ok(report.left)
     }
 }
 
+pub(super) fn maintenance(service_id: &str, wanted: &Registrations) -> ApiRequest {
+    let reason = wanted.maintenance.get(service_id);
+    let path = match service_id {
+        "" => ApiPath::new("/v1/agent/maintenance"),
+        id => ApiPath::below("/v1/agent/service/maintenance/", id),
+    };
+    ApiRequest::put(path.with("enable", &reason.is_some()).with_some("reason", reason))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
 
     #[test]
     fn the_files_of_an_agent_become_requests() {
@@ -291,9 +283,12 @@ mod tests {
         ] {
             fs::write(dir.path().join(name), row.to_string()).unwrap();
         }
-        let found = Registrations::of_consul(dir.path()).unwrap();
-        assert_eq!(json!(found.services), json!({ "w": { "ID": "w", "Name": "web", "Port": 80 } }));
-        assert_eq!(json!(found.checks), json!({ "c": { "ID": "c", "Name": "n", "ServiceID": "w", "TTL": 5 } }));
-        assert_eq!((&found.reports["c"]["Status"], found.maintenance["w"].as_str()), (&json!("critical"), "disk"));
+        let found = Registrations::of_consul(Stored::read(dir.path()).unwrap());
+        let expected = [
+            json!({ "ID": "w", "Name": "web", "Port": 80 }),
+            json!({ "ID": "c", "Name": "n", "ServiceID": "w", "TTL": "5ns" }),
+        ];
+        assert_eq!(found.all.into_values().map(|it| it.body).collect::<Vec<_>>(), expected);
+        assert_eq!((found.reports["c"].check.status.as_str(), found.maintenance["w"].as_str()), ("critical", "disk"));
     }
 }

@@ -177,6 +177,14 @@ impl ServiceFiles {
     }
 }
 
+/// Returns whether Konsul's file has edits that Consul's files lack. Fails if Consul could not start with those.
+pub(super) fn has_edits(documents: &[Document]) -> anyhow::Result<bool> {
+    if let Some(why) = unreadable(documents).pop() {
+        bail!(why);
+    }
+    Ok(Conversion::of(definitions::file(documents), documents).would_overwrite_edits(Conversion::last().as_ref()))
+}
+
 /// Version 0.4.0 did not record its conversions. Its file counts as unedited if it still agrees with Consul's files.
 pub(super) fn adopt(host: &Installation) -> anyhow::Result<()> {
     let documents = host.service.configuration();

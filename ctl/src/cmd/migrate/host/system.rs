@@ -27,14 +27,19 @@ pub(crate) fn own(name: &str) -> PathBuf {
     Path::new("/var/lib/konsul-migrate").join(name)
 }
 
-/// Replaces a file durably, and creates its directory.
-pub(crate) fn save(path: &Path, content: impl AsRef<[u8]>, readers: Readers) -> anyhow::Result<()> {
-    let dir = file::parent(path);
+/// Creates a directory that all users may read, unless it exists.
+pub(super) fn create_dir(dir: &Path) -> anyhow::Result<()> {
     if !dir.exists() {
         let created = fs::create_dir_all(dir).and_then(|()| fs::set_permissions(dir, Permissions::from_mode(0o755)));
         created.with_context(|| format!("create {}", dir.display()))?;
         sync(file::parent(dir))?;
     }
+    Ok(())
+}
+
+/// Replaces a file durably, and creates its directory.
+pub(crate) fn save(path: &Path, content: impl AsRef<[u8]>, readers: Readers) -> anyhow::Result<()> {
+    create_dir(file::parent(path))?;
     let mut whole = WholeFile::create(path.to_owned())?;
     whole.write(content.as_ref())?;
     let (mode, user, group) = match readers {

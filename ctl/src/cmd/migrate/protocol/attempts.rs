@@ -68,6 +68,7 @@ pub(super) async fn back(mut coordinator: Coordinator<'_, impl ClusterEffects>) 
     let cluster = coordinator.cluster;
     let mut copy = cluster.copy_to_consul(coordinator.state.clone(), coordinator.hosts.clone()).await?;
     let reports = coordinator.confirmed(CONSUL_START_TIMEOUT).await?;
+    coordinator.note_losses_of(&reports);
     coordinator.losses.merge(&Box::pin(copy.check(&reports)).await?);
     let began = Instant::now();
     coordinator.losses.merge(&Box::pin(copy.first_pass()).await?);

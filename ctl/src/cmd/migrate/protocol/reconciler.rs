@@ -190,7 +190,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             }
             DesiredState::Konsul => self.take_over(state).await?,
             DesiredState::Returning => {
-                self.host.apply(Systemd(UnitAction::StopWatches)).await?;
+                self.report_losses(&[Task::ForecastWayBack], state).await?;
                 self.start_consul_aside(state).await?;
             }
             DesiredState::Holding => {

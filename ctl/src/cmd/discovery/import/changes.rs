@@ -1,0 +1,130 @@
+//! Finds what `migrate back` has to write to the external hosts and prepared queries that Consul still has.
+
+use super::{host::Host, plan::is_same_query};
+use crate::{
+    cmd::transfer::Report,
+    json::{elements, essence, keeps_unknown, text, unknown_in_row},
+};
+use serde_json::{Value, json};
+
+/// The fields that come along.
+const OF_NODE: &str = "Node Address TaggedAddresses Meta";
+const OF_SERVICE: &str = "ID Service Tags Address Port Meta TaggedAddresses Weights EnableTagOverride";
+const OF_CHECK: &str = "CheckID Name Status Notes Output ServiceID Type Definition";
+const OF_DEFINITION: &str = "Interval OutputMaxSize Timeout DeregisterCriticalServiceAfter HTTP TLSServerName \
+                             TLSSkipVerify Header Method Body TCP TCPUseTLS UDP ScriptArgs DockerContainerID Shell \
+                             GRPC OSService GRPCUseTLS AliasNode AliasService TTL";
+/// The fields that Consul derives from others, or that a request repeats.
+const DERIVED: &str = "ID Datacenter Node ServiceName ServiceTags Interval Timeout";
+/// The fields that come along, for each part of a query.
+const OF_QUERY: [(&str, &str); 5] = [
+    ("", "ID Name Session Token Template Service DNS"),
+    ("/Template", "Type Regexp RemoveEmptyTags"),
+    ("/Service", "Service Failover OnlyPassing IgnoreCheckIDs Near Tags NodeMeta ServiceMeta"),
+    ("/Service/Failover", "NearestN Datacenters"),
+    ("/DNS", "TTL"),
+];
+
+/// Removes the unknown fields from these parts of an object, and returns their names.
+fn take_unknown(object: &mut Value, parts: &[(&str, &str)]) -> Vec<String> {
+    let mut all = Vec::new();
+    for (pointer, known) in parts {
+        let Some(part) = object.pointer_mut(pointer) else { continue };
+        for name in unknown_in_row(part, known) {
+            part[&name] = Value::Null;
+            all.push(name);
+        }
+    }
+    all
+}
+
+/// Returns whether an object is written: it has changed, and Consul loses no field by that.
+fn is_written(what: &str, is_same: bool, unknown: &[String], report: &mut Report) -> bool {
+    if !is_same && !unknown.is_empty() {
+        report.leave(&format!("the changes of the {what}"), &keeps_unknown(unknown));
+    }
+    !is_same && unknown.is_empty()
+}
+
+fn is_row_written(what: &str, fields: &str, before: Option<&Value>, now: &Value, report: &mut Report) -> bool {
+    let Some(mut before) = before.cloned() else { return true };
+    let unknown = take_unknown(&mut before, &[("", &format!("{fields} {DERIVED}")), ("/Definition", OF_DEFINITION)]);
+    // A key of the metadata counts even without a value.
+    let keys = |row: &Value| row["Meta"].as_object().into_iter().flatten().map(|it| it.0.clone()).collect::<Vec<_>>();
+    let is_same = fields.split(' ').all(|name| essence(&before[name]) == essence(&now[name]));
+    is_written(what, is_same && keys(&before) == keys(now), &unknown, report)
+}
+
+/// Reduces the registrations of a host to the rows that differ from those that Consul has.
+pub(super) fn of_host(before: &Host, mut registrations: Vec<Value>, report: &mut Report) -> Vec<Value> {
+    let name = before.name();
+    registrations.retain_mut(|body| {
+        let checks = elements(body, "Checks").iter().filter(|check| {
+            let known = before.checks.iter().find(|known| known["CheckID"] == check["CheckID"]);
+            is_row_written(&format!("check {} on {name}", text(check, "CheckID")), OF_CHECK, known, check, report)
+        });
+        body["Checks"] = checks.cloned().collect();
+        let is_written = if let Some(service) = body.get("Service") {
+            let known = before.services.iter().find(|known| known["ID"] == service["ID"]);
+            is_row_written(&format!("service {} on {name}", text(service, "ID")), OF_SERVICE, known, service, report)
+        } else {
+            let mut node = body.clone();
+            node["Meta"] = body["NodeMeta"].clone();
+            // The copy in Konsul has no id.
+            body["ID"] = before.node["ID"].clone();
+            is_row_written(&format!("host {name}"), OF_NODE, Some(&before.node), &node, report)
+        };
+        if !is_written {
+            *body =
+                json!({ "Node": name, "Address": body["Address"], "SkipNodeUpdate": true, "Checks": body["Checks"] });
+        }
+        is_written || !elements(body, "Checks").is_empty()
+    });
+    registrations
+}
+
+pub(super) fn is_query_written(before: &Value, now: &Value, report: &mut Report) -> bool {
+    let mut before = before.clone();
+    let unknown = take_unknown(&mut before, &OF_QUERY);
+    let name = text(now, if text(now, "Name").is_empty() { "ID" } else { "Name" });
+    let is_same = before["Name"] == now["Name"] && is_same_query(&before, now);
+    is_written(&format!("prepared query {name}"), is_same, &unknown, report)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_changed_rows_without_unknown_fields_are_written() {
+        let host = |port: u16, status: &str, novel: &str| Host {
+            node: json!({ "Node": "db", "Address": "10.0.0.1", "ID": novel, "Locality": novel }),
+            services: vec![
+                json!({ "ID": "same", "Port": 1, "Novel": novel }),
+                json!({ "ID": "moved", "Port": port }),
+                json!({ "ID": "novel", "Port": port, "Novel": novel }),
+            ],
+            checks: vec![json!({ "CheckID": "up", "ServiceID": "same", "Status": status })],
+        };
+        let before = host(1, "passing", "x");
+        let mut report = Report::default();
+        assert!(of_host(&before, host(1, "passing", "").registrations(None), &mut report).is_empty());
+        let written = of_host(&before, host(2, "critical", "").registrations(None), &mut report);
+        let written: Value = written.iter().map(|it| json!([it["Service"]["ID"], it["Checks"][0]["Status"]])).collect();
+        assert_eq!(written, json!([[null, "critical"], ["moved", null]]));
+        assert!(matches!(&report.left[..], [line] if line.contains("service novel on db") && line.ends_with("Novel")));
+    }
+
+    #[test]
+    fn a_query_is_not_written_without_its_unknown_fields() {
+        let query =
+            |service: &str, novel: u8| json!({ "Name": "q", "Service": { "Service": service, "Novel": novel } });
+        for (novel, service, expected) in
+            [(0, "a", (false, 0)), (1, "a", (false, 0)), (0, "b", (true, 0)), (1, "b", (false, 1))]
+        {
+            let mut report = Report::default();
+            let is_written = is_query_written(&query("a", novel), &query(service, 0), &mut report);
+            assert_eq!((is_written, report.left.len()), expected);
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Derives the configuration with which the checks of a restarted Consul begin with the status that they have in Konsul.
+//!
+//! Consul starts a check as critical, and first runs it at a random time within its interval. Only a definition in its configuration can
+//! name another status. If an id is defined twice, a service takes the status from the last definition, and a top-level check from the
+//! first. Both override the data directory.
+
+use super::{
+    configuration::Document,
+    definitions::{blocks, is_in_container, name},
+    stored::Stored,
+};
+use crate::hcl::{self, Members, Value, scalar};
+use konsul_api::migration::Definitions;
+use std::collections::{BTreeMap, BTreeSet};
+
+const CRITICAL: &str = "critical";
+
+#[derive(Debug, Default)]
+pub(crate) struct InitialStatus {
+    /// Top-level checks, for a file that Consul reads first.
+    pub(crate) checks: Vec<Value>,
+    /// Whole services, for a file that Consul reads last.
+    pub(crate) services: Vec<Value>,
+    /// The ids of the checks that are taken from the data directory. Consul deletes their files.
+    pub(crate) stored: BTreeSet<String>,
+    /// The ids of the checks that begin as critical, although no check of their service is critical in Konsul.
+    pub(crate) lost: BTreeSet<String>,
+}
+
+struct Builder<'k> {
+    konsul: &'k Definitions,
+    statuses: BTreeMap<&'k str, &'k str>,
+    /// The ids of the checks in Consul's files.
+    in_files: BTreeSet<String>,
+    result: InitialStatus,
+}
+
+/// Returns a field that Consul accepts with and without its underscores.
+fn field<'m>(fields: &'m Members, name: &str) -> Option<&'m str> {
+    scalar(fields, name).or_else(|| scalar(fields, &name.replace('_', ""))).filter(|text| !text.is_empty())
+}
+
+/// Returns the blocks of this name.
+fn blocks_mut<'m>(fields: &'m mut Members, name: &str) -> Vec<&'m mut Members> {
+    let values = fields.iter_mut().filter(|(own, _)| own.eq_ignore_ascii_case(name));
+    values.flat_map(|(_, value)| value.objects_mut()).filter(|block| !block.is_empty()).collect()
+}
+
+impl InitialStatus {
+    pub(crate) fn derive(documents: &[Document], stored: &Stored, konsul: &Definitions) -> anyhow::Result<Self> {
+        let statuses = konsul.checks.iter().map(|row| (row.check.id.as_str(), row.check.status.as_str())).collect();
+        let mut builder = Builder { konsul, statuses, in_files: BTreeSet::new(), result: Self::default() };
+        let mut services: BTreeSet<&str> = stored.services.keys().map(String::as_str).chain([""]).collect();
+        for document in documents.chunks(1) {
+            for service in blocks(document, ["services", "service"]).into_iter().filter(|it| !it.is_empty()) {
+                services.insert(name(service));
+                builder.add_service(service);
+            }
+            for check in blocks(document, ["checks", "check"]).into_iter().filter(|it| !it.is_empty()) {
+                let mut repeated = check.clone();
+                builder.set_status(&mut repeated, name(check), field(check, "service_id").unwrap_or_default());
+                builder.result.checks.push(Value::Object(repeated));
+            }
+        }
+        for (id, row) in &stored.checks {
+            let status = builder.statuses.get(id.as_str()).copied();
+            // Consul does not start if its configuration has a check without its service.
+            let is_loaded = services.contains(row.check.service_id.as_str()) && !builder.in_files.contains(id);
+            if !is_loaded || status == Some(CRITICAL) {
+                continue;
+            }
+            if let Some(definition) = status.and_then(|status| row.definition(status)) {
+                builder.result.checks.push(Value::Object(hcl::parse(&definition.to_string())?));
+                builder.result.stored.insert(id.clone());
+            } else if !row.unknown_fields().is_empty() {
+                builder.lose(id, &row.check.service_id);
+            }
+        }
+        Ok(builder.result)
+    }
+}
+
+impl Builder<'_> {
+    fn add_service(&mut self, service: &Members) {
+        // The order in which checks without an id are numbered. Konsul lacks those in containers.
+        let kinds = ["checks", "check"];
+        let id = name(service);
+        let mut repeated = service.clone();
+        let counts = kinds.map(|kind| blocks_mut(&mut repeated, kind).iter().filter(|it| !is_in_container(it)).count());
+        let mut number = 0;
+        for kind in kinds {
+            for check in blocks_mut(&mut repeated, kind) {
+                if is_in_container(check) {
+                    self.lose(&format!("service:{id}"), id);
+                    continue;
+                }
+                number += 1;
+                let check_id = match field(check, "id").or_else(|| field(check, "check_id")) {
+                    Some(own) => own.to_owned(),
+                    None if counts.iter().sum::<usize>() == 1 => format!("service:{id}"),
+                    None => format!("service:{id}:{number}"),
+                };
+                self.set_status(check, &check_id, id);
+            }
+        }
+        self.result.services.push(Value::Object(repeated));
+    }
+
+    fn set_status(&mut self, check: &mut Members, id: &str, service_id: &str) {
+        self.in_files.insert(id.to_owned());
+        let Some(status) = self.statuses.get(id) else { return self.lose(id, service_id) };
+        check.retain(|(name, _)| !name.eq_ignore_ascii_case("status"));
+        check.push(("status".to_owned(), Value::Text((*status).to_owned())));
+    }
+
+    fn lose(&mut self, id: &str, service_id: &str) {
+        let exists = service_id.is_empty() || self.konsul.services.iter().any(|row| row.service.id == service_id);
+        let mut own = self.konsul.checks.iter().filter(|row| row.check.service_id == service_id);
+        if exists && own.all(|row| row.check.status != CRITICAL) {
+            self.result.lost.insert(id.to_owned());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{from_value, json};
+
+    fn derive(text: &str, stored: &Stored, statuses: &[(&str, &str)]) -> InitialStatus {
+        let check = |(id, status): &(&str, &str)| json!({ "Check": { "CheckID": id, "Status": status, "ServiceID": "a" }, "IsInFile": false });
+        let konsul = json!({ "Services": [], "Checks": statuses.iter().map(check).collect::<Vec<_>>() });
+        let documents = [Document { origin: String::new(), settings: hcl::parse(text) }];
+        InitialStatus::derive(&documents, stored, &from_value(konsul).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn definitions_are_repeated_whole_and_each_check_has_its_own_status() {
+        let service = |first: &str, second: &str| {
+            format!(
+                r#"name = "a" token = "s" novel = [{{ b = 1 }}, {{}}] check {{ tcp = "h:1" {second} }} checks = [{{ ttl = "1s" {first} }}]"#
+            )
+        };
+        let text = format!(
+            r#"service {{ {} }} check {{ name = "disk" }} check {{ id = "new" }}"#,
+            service("", r#"Status = "passing""#)
+        );
+        let statuses = [("service:a:1", "passing"), ("service:a:2", "critical"), ("disk", "warning")];
+        let found = derive(&text, &Stored::default(), &statuses);
+        let expected = service(r#"status = "passing""#, r#"status = "critical""#);
+        assert_eq!(found.services, [Value::Object(hcl::parse(&expected).unwrap())]);
+        assert_eq!(found.checks[0].json(), json!({ "name": "disk", "status": "warning" }));
+        assert_eq!(json!(found.lost), json!(["new"]));
+    }
+
+    #[test]
+    fn a_registered_check_is_repeated_with_its_token_or_named() {
+        let mut stored = Stored::default();
+        for (id, service, novel) in
+            [("up", "", 0), ("down", "", 0), ("gone", "", 0), ("orphan", "x", 0), ("novel", "", 1)]
+        {
+            let job =
+                json!({ "ScriptArgs": ["x"], "Interval": 30_000_000_000_u64, "TLSSkipVerify": true, "Novel": novel });
+            let row =
+                json!({ "Check": { "CheckID": id, "Name": "n", "ServiceID": service }, "ChkType": job, "Token": "s" });
+            stored.checks.insert(id.to_owned(), from_value(row).unwrap());
+        }
+        let found = derive(
+            "",
+            &stored,
+            &[("up", "passing"), ("down", "critical"), ("orphan", "passing"), ("novel", "passing")],
+        );
+        let expected = json!({ "id": "up", "name": "n", "notes": "", "service_id": "", "token": "s", "status": "passing",
+            "args": ["x"], "interval": "30s", "tls_skip_verify": true });
+        assert_eq!(found.checks.iter().map(Value::json).collect::<Vec<_>>(), [expected]);
+        assert_eq!(json!([found.stored, found.lost]), json!([["up"], ["novel"]]));
+    }
+}
