@@ -93,8 +93,9 @@ leader_key() { manage GET kv/service/test/leader | jq --raw-output '.[0].Session
 
 watched_is() { [[ $(on 5 cat /opt/consul/watched) == consul*"$(printf %s "$1" | base64)"* ]]; }
 
-# is_on_standby HOST: returns whether Konsul refuses even a management token at its side port.
+# is_on_standby HOST: returns whether Konsul refuses DNS, and even a management token, at its side ports.
 is_on_standby() {
+  [[ $(ip netns exec "$HOSTS_NAME-$1" dig -r -p 18600 @127.0.0.1 web.service.consul) == *"status: REFUSED"* ]] || return
   [[ $(ip netns exec "$HOSTS_NAME-$1" curl --silent --noproxy '*' --header "X-Consul-Token: $MANAGEMENT" \
     http://127.0.0.1:18500/v1/kv/secret/a) == *"serves no clients"* ]]
 }
