@@ -113,7 +113,7 @@ is_held() { [[ $(on 2 systemctl show --property=SubState --value consul.service)
 
 @test "the way back keeps health and tokens, and writes only what has changed" {
   written() { on 1 sh -c 'grep -l -d skip api12 /opt/consul/services/* /opt/consul/checks/* | xargs stat --format=%y'; }
-  indexes() { manage GET health/service/printer | jq '[.. | .ModifyIndex?, .ID? | values]' && manage GET query; }
+  indexes() { manage GET health/service/printer | jq '[.. | .ModifyIndex?, .ID? | values]' && manage GET query | jq .; }
   manage PUT catalog/register "{\"Node\": \"hall\", \"ID\": \"$MOVER\", \"Address\": \"10.9.1.1\", \"Service\": {\"Service\": \"printer\"},
     \"Check\": {\"Name\": \"up\", \"Definition\": {$PASSES}}}"
   manage POST query '{"Name": "print", "Service": {"Service": "printer"}}'
