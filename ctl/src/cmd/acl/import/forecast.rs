@@ -57,7 +57,10 @@ pub(super) async fn verdicts(inventory: &Inventory, version: CopiedBy) -> anyhow
     let settings = Settings { is_consul: false, allows_by_default: false, ..inventory.settings.clone() };
     let plan = plan::plan(inventory, &Destination { settings, ..Destination::default() }, now_ms());
     let items = plan::settle(plan.items, async |object: &Object| Ok(refusal(object, version))).await?;
-    let how = |_| "unchanged".to_owned();
+    let how = |Object { body, .. }| match inventory.templates.get(text(&body, "Name")) {
+        Some(template) => format!("in place of the template {}", text(&template.link, "TemplateName")),
+        None => "unchanged".to_owned(),
+    };
     Ok(items.into_iter().map(|Item { what, verdict }| Item { what, verdict: verdict.map(how) }).collect())
 }
 
