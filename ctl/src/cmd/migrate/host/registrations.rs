@@ -190,6 +190,10 @@ impl Copier {
         for row in rows.services.iter().filter(|row| row.is_in_file && row.service.enable_tag_override) {
             wanted.all.remove(&Subject::Service(row.service.id.clone()));
         }
+        // The coordinator names proxies as losses of the mesh.
+        let proxies = wanted.all.iter().filter(|(_, it)| it.body.get("Kind").is_some());
+        let proxies: BTreeSet<Subject> = proxies.map(|(subject, _)| subject.clone()).collect();
+        wanted.all.retain(|subject, it| !proxies.contains(subject) && !proxies.contains(&it.service()));
         // Consul keeps the last report of a check that was removed from its files.
         let of_ttl: BTreeSet<&String> =
             rows.checks.iter().filter(|row| row.is_ttl()).map(|row| &row.check.id).collect();
