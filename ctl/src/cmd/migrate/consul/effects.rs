@@ -14,6 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 /// The names of one setting in the versions of Consul, the one that takes precedence first.
 const VERIFY_INCOMING: [&str; 4] =
     ["tls.https.verify_incoming", "verify_incoming_https", "tls.defaults.verify_incoming", "verify_incoming"];
+pub(crate) const SELF_SIGNED_CERT: &str = "/etc/konsul/tls/consul-self-signed.pem";
 const DNS_PORT: u16 = 53;
 
 fn first<'d>(documents: &'d [Document], names: &[&str]) -> Option<&'d str> {
@@ -30,6 +31,10 @@ pub(crate) fn has_access_control(documents: &[Document]) -> bool {
 
 pub(super) fn has_https(documents: &[Document]) -> bool {
     text(documents, "ports.https").is_some_and(|(port, _)| port.parse::<u16>().is_ok_and(|port| port > 0))
+}
+
+pub(crate) fn lacks_certificate(documents: &[Document]) -> bool {
+    has_https(documents) && of_tls(documents, "cert_file").is_none()
 }
 
 pub(crate) fn has_ui(documents: &[Document]) -> bool {
@@ -68,9 +73,11 @@ pub(super) fn of_agent(documents: &[Document]) -> Vec<Finding> {
                    acl.default_policy = \"deny\" in Consul";
         found.push(Stops.on("the default policy \"allow\"", why));
     }
-    if has_https(documents) && of_tls(documents, "cert_file").is_none() {
-        let effect = "it is in no file, as with auto_encrypt, so the port gets one of Konsul's CA; clients that verify \
-                      it need the output of `konsulctl ca export` in their CA file";
+    if lacks_certificate(documents) {
+        let effect = format!(
+            "it is in no file, as with auto_encrypt, so `prepare` creates a self-signed one; clients that verify it need \
+             {SELF_SIGNED_CERT} in their CA file"
+        );
         found.push(StaysBehind(LossKind::Tls).on("the certificate for HTTPS", effect));
     }
     // Konsul would otherwise accept clients that Consul refuses.

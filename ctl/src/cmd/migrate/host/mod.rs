@@ -14,6 +14,7 @@ mod registrations;
 mod relay;
 pub(super) mod removal;
 mod saved_checks;
+mod self_signed;
 mod service_files;
 mod setup;
 mod substitute;

@@ -4,6 +4,7 @@ use super::{
     installation::{Installation, Service, guarded_client},
     konsul_toml::{Config, DEFAULT_TOKEN, Facts, RUNNING},
     ports::{Port, Protocol},
+    self_signed,
     surroundings::{self, Variables},
     system::{self, Readers},
     validation,
@@ -120,11 +121,17 @@ impl Setup {
         draft.configure(config, &certificates, default_secret).await?;
         let verifies = certificates.contains(&CLIENT_CA);
         let watches = draft.watches(api, identity.as_ref().filter(|_| verifies), &surroundings::variables(&process)?);
-        let SetupDraft { files, findings, .. } = draft;
+        let SetupDraft { mut files, findings, .. } = draft;
         let losses = finding::losses(&findings);
         let mut checksum = Checksum::default();
         files.iter().try_for_each(|file| checksum.write_all(&file.content))?;
         let checksum = checksum.into_hex();
+        // These are random, so they are no part of the checksum.
+        if effects::lacks_certificate(&documents) {
+            for (path, content, readers) in self_signed::missing_files(&name, &datacenter, &ports)? {
+                files.push(File { path: path.into(), content: content.into(), readers });
+            }
+        }
         let installation =
             Installation { name, is_server, service, ports, api, identity, watches, dns_token, losses, checksum };
         Ok(Self { installation, files, findings, reaches_servers })
@@ -275,6 +282,11 @@ impl SetupDraft<'_> {
             config.set(key, self.readable(&path, name)?.display().to_string(), &format!("{name} in {origin}"));
         }
         self.findings.extend(validation::refusal(checked, self.documents).await?);
+        if effects::lacks_certificate(self.documents) {
+            for (key, path) in self_signed::SETTINGS {
+                config.set(key, path, "`migrate prepare`, because Consul has it in no file");
+            }
+        }
         if let Some(secret) = default_secret {
             config.set("http.default_token_file", DEFAULT_TOKEN, RUNNING);
             self.add(DEFAULT_TOKEN, secret, Readers::Konsul);
