@@ -67,7 +67,8 @@ pub(super) async fn run(scope: &Scope<'_>) -> anyhow::Result<Losses> {
     }
     for Finding { request, kind, differences } in &findings {
         let words: Vec<String> = differences.iter().take(DIFFERENCES_PER_LINE_MAX).map(Difference::in_words).collect();
-        losses.add(*kind, [format!("{request}: {}", words.join("; "))]);
+        let rest = if differences.len() > words.len() { "; and more" } else { "" };
+        losses.add(*kind, [format!("{request}: {}{rest}", words.join("; "))]);
     }
     if scope.http.is_empty() {
         losses.add(LossKind::NotCompared, ["reads and permissions: Konsul takes over no port for HTTP".to_owned()]);
@@ -140,7 +141,7 @@ impl Finding<'_> {
     async fn retain_unexplained(&mut self, changes: &mut Changes<'_>) {
         for difference in std::mem::take(&mut self.differences) {
             // A failed search explains nothing. The next round repeats it.
-            if self.differences.len() < DIFFERENCES_PER_LINE_MAX
+            if self.differences.len() <= DIFFERENCES_PER_LINE_MAX
                 && !Box::pin(changes.explain(&self.request.content, &difference)).await.unwrap_or(false)
             {
                 self.differences.push(difference);
