@@ -14,12 +14,30 @@ use std::{
     io::ErrorKind,
     net::{TcpListener, UdpSocket},
     path::Path,
+    time::Duration,
 };
+use tokio::time::{Instant, sleep};
+
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Returns whether the cluster can spare this node for a restart, and reserves the turn for it.
 pub(super) async fn may_restart_konsul() -> bool {
     let server = format!("unix://{ADMIN_SOCKET}");
     system::run("konsulctl", &["--server", &server, "cluster", "can-restart", "--hand-over"]).await.is_ok()
+}
+
+/// Returns when systemd has noticed the end of the process. An earlier stop would run `ExecStop=`, which often is `consul leave`.
+async fn kill(unit: &str) -> anyhow::Result<()> {
+    let id = system::run("systemctl", &["show", "--value", "--property=MainPID", unit]).await?;
+    // This fails if the unit does not run.
+    systemctl(&["kill", "--signal=KILL", unit]).await.ok();
+    let end = Instant::now() + KILL_TIMEOUT;
+    while Path::new("/proc").join(id.trim()).exists() {
+        ensure!(Instant::now() < end, "{unit} still runs {KILL_TIMEOUT:?} after SIGKILL");
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 impl Installation {
@@ -46,8 +64,7 @@ impl Installation {
         }
         let arguments: &[&str] = match action {
             UnitAction::Reload => &["daemon-reload"],
-            // This fails if Consul does not run.
-            UnitAction::KillConsul => return systemctl(&["kill", "--signal=KILL", consul]).await.or(Ok(())),
+            UnitAction::KillConsul => return kill(consul).await,
             // Applications with `Requires=` keep running. They also start later, because a unit whose condition fails counts as started.
             UnitAction::StopConsul => &["stop", "--job-mode=ignore-requirements", consul],
             UnitAction::StartConsul => &["start", "--no-block", consul],

@@ -168,6 +168,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             // This host has missed the steps before, or has restarted since.
             if !was_frozen {
                 self.try_to(Task::CopyServiceFiles, state, "the services in Consul's files need a reload").await;
+                self.host.set_drop_in(Marker::ConsulStaysKilled, true).await?;
                 self.freeze(state).await?;
             }
             self.host.apply(Set(Marker::HandedOver)).await?;
