@@ -25,9 +25,16 @@ debian_program() { # root of the repository, release, package, path in the packa
   echo "$program"
 }
 
-# Extracts packages into a directory, which needs apt-get and the archive of Debian. The package sources of this machine are not changed,
-# and nothing is installed.
+# Extracts packages into a directory.
 debian_packages() ( # directory, release, package...
+  files=$(mktemp --directory) && trap 'rm -rf "$files"' EXIT
+  debian_download "$files" "${@:2}" || exit
+  for package in "$files"/*.deb; do dpkg-deb --extract "$package" "$1" || exit; done
+)
+
+# Downloads packages into a directory, which needs apt-get and the archive of Debian. The package sources of this machine are not changed,
+# and nothing is installed.
+debian_download() ( # directory, release, package...
   into=$1 release=$2
   shift 2
   own=$(mktemp --directory) && trap 'rm -rf "$own"' EXIT
@@ -38,6 +45,5 @@ debian_packages() ( # directory, release, package...
       "Dir::State::lists \"$own/lists\";" "Dir::State::status \"$own/status\";" "Dir::Cache \"$own/cache\";" 'APT::Sandbox::User "root";' \
       'Acquire::IndexTargets::deb::DEP-11::DefaultEnabled "false";' >apt.conf &&
     APT_CONFIG=$own/apt.conf apt-get --quiet --quiet update &&
-    APT_CONFIG=$own/apt.conf apt-get --quiet --quiet download "$@" || exit
-  for package in *.deb; do dpkg-deb --extract "$package" "$into" || exit; done
+    APT_CONFIG=$own/apt.conf apt-get --quiet --quiet download "$@" && mv ./*.deb "$into"
 )

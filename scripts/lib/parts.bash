@@ -44,11 +44,13 @@ rust_parts() {
 }
 
 # bats_parts WRAPPER FILE...: runs bats through the wrapper. A part is a whole file, because its tests may depend on each other.
+# A file that runs once for each value of SETUP is a part each time.
 bats_parts() {
-  local file
+  local file part
   for file in "${@:2}"; do
-    [[ -z $ONLY_PARTS ]] || grep --quiet --line-regexp --fixed-strings "bats $file" "$ONLY_PARTS" || continue
-    echo "--- $file"
-    "$1" bats --timing "$file" || echo "bats $file" >>"$FAILED_PARTS" || return
+    part=$file${SETUP:+ $SETUP}
+    [[ -z $ONLY_PARTS ]] || grep --quiet --line-regexp --fixed-strings "bats $part" "$ONLY_PARTS" || continue
+    echo "--- $part"
+    "$1" bats --timing "$file" || echo "bats $part" >>"$FAILED_PARTS" || return
   done
 }

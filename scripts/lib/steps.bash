@@ -43,7 +43,8 @@ NEEDS[deploy]="${NEEDS[hosts]} runc umoci"
 NEEDS[typed]=${NEEDS[hosts]}
 NEEDS[install]=${NEEDS[hosts]}
 NEEDS[disaster]=${NEEDS[hosts]}
-NEEDS[migrate]=${NEEDS[hosts]}
+NEEDS[migrate]="${NEEDS[hosts]} dig dnsmasq openssl"
+NEEDS[moves]=${NEEDS[migrate]}
 NEEDS[cluster]=${NEEDS[faults]}
 # The Debian packages of the programs that have another name.
 declare -A PACKAGE_OF=(
@@ -52,6 +53,7 @@ declare -A PACKAGE_OF=(
   [cc]=build-essential
   [createrepo_c]=createrepo-c
   [dh]=debhelper
+  [dig]=bind9-dnsutils
   [dnsmasq]=dnsmasq-base
   [gpg]=gnupg
   [ip]=iproute2
@@ -105,12 +107,13 @@ step_demo() { in_own_network scripts/demo --bin target/debug; }
 step_shellcheck() {
   local scripts
   mapfile -t scripts < <(grep -lrsE '^#!.*\b(ba)?sh$' scripts .ci runbooks/tests/bin packaging)
-  shellcheck --external-sources "${scripts[@]}" scripts/lib/*.bash scripts/tests/*.bats scripts/tests/*.bash packaging/tests/*.bash
+  shellcheck --external-sources "${scripts[@]}" scripts/lib/*.bash scripts/tests/*.bats scripts/tests/*.bash \
+    packaging/tests/{,setups/}*.bash
 }
 step_python() {
   local scripts ruff mypy
   local typed=(scripts/bench-{agents,fleet} scripts/lib/*.py daemon/tests/clients/{consul_differential.py,differential})
-  typed+=(packaging/tests/{application,consul_clients}.py)
+  typed+=(packaging/tests/{application,consul_clients,pause_client}.py)
   mapfile -t scripts < <(grep -lrs --exclude-dir=node_modules '^#!.*python3$' scripts grafana packaging runbooks daemon/tests)
   # shellcheck source=/dev/null
   . scripts/lib/moto.bash && ruff=$(python_environment "$PWD" ruff==0.17.8) && mypy=$(python_environment "$PWD" mypy==2.5.0) &&
@@ -239,4 +242,17 @@ step_install() { on_hosts packaging/tests/{packages,minimal,beside}.bats; }
 step_deploy() { on_hosts packaging/tests/{ansible,image}.bats; }
 step_typed() { on_hosts packaging/tests/runbooks.bats; }
 step_disaster() { on_hosts packaging/tests/disaster.bats; }
-step_migrate() { on_hosts packaging/tests/migrate.bats; }
+# Moves these set-ups of Consul, or those in SETUPS.
+move_setups() {
+  local name
+  for name in ${SETUPS:-$*}; do SETUP=$name on_hosts packaging/tests/migrate_setups.bats || return; done
+}
+step_migrate() { BRIEF=1 on_hosts packaging/tests/migrate.bats && move_setups debian current; }
+step_moves() {
+  on_hosts packaging/tests/migrate{,_end}.bats && move_setups "$(basename --suffix=.bash packaging/tests/setups/*.bash)" || return
+  if [[ -n ${PREVIOUS_PACKAGES:-} ]]; then
+    on_hosts packaging/tests/migrate_upgrade.bats
+  else
+    echo "SKIPPED migrate_upgrade.bats: PREVIOUS_PACKAGES does not name a directory with the package of the last release"
+  fi
+}
