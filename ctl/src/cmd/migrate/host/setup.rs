@@ -170,11 +170,12 @@ impl Membership {
     }
 }
 
-/// Returns Consul's settings for the certificates that Konsul needs, each with its key of konsul.toml.
+/// Returns Consul's settings for the certificates that Konsul needs, each with its key of konsul.toml. A private key comes before
+/// its certificate, which is copied if the key is.
 async fn certificate_keys(documents: &[Document], ports: &[Port]) -> anyhow::Result<Vec<(&'static str, &'static str)>> {
     let mut keys = Vec::new();
     if let Some(https) = ports.iter().find(|port| port.protocol == Protocol::Https) {
-        keys.extend([("cert_file", "https.cert_file"), ("key_file", "https.key_file")]);
+        keys.extend([("key_file", "https.key_file"), ("cert_file", "https.cert_file")]);
         let verifies = match effects::verifies_clients(documents) {
             Some(verifies) => verifies,
             None => tls::needs_certificate(https.at(Target::Owner)).await.context("connect to Consul by HTTPS")?,
@@ -182,10 +183,15 @@ async fn certificate_keys(documents: &[Document], ports: &[Port]) -> anyhow::Res
         keys.extend(verifies.then_some(CLIENT_CA));
     }
     if is_on(documents, "enable_agent_tls_for_checks") {
-        keys.extend([("cert_file", "agent.check_cert_file"), ("key_file", "agent.check_key_file")]);
+        keys.extend([("key_file", "agent.check_key_file"), ("cert_file", "agent.check_cert_file")]);
         keys.push(("ca_file", "agent.check_ca_file"));
     }
     Ok(keys)
+}
+
+/// Returns the path for a copy of the file that this setting of Consul names.
+fn copy_of(setting: &str) -> PathBuf {
+    format!("/etc/konsul/tls/consul-{}.pem", setting.trim_end_matches("_file")).into()
 }
 
 fn only_agent() -> anyhow::Result<Process> {
@@ -309,7 +315,9 @@ impl SetupDraft<'_> {
         };
         // The sandbox of the service hides these directories.
         let is_hidden = ["/home", "/root", "/tmp", "/var/tmp"].iter().any(|dir| path.starts_with(dir));
-        if !is_hidden && may_read((konsul.uid.as_raw(), konsul.gid.as_raw()))? {
+        // A renewed certificate would not match the copy of its key, and Konsul would no longer start.
+        let follows_key = name == "cert_file" && self.files.iter().any(|file| file.path == copy_of("key_file"));
+        if !is_hidden && !follows_key && may_read((konsul.uid.as_raw(), konsul.gid.as_raw()))? {
             if self.service.has_in_directories(path) {
                 self.findings
                     .push(Verdict::UntilFinish.on(path.display().to_string(), "Konsul reads it in Consul's directory"));
@@ -320,10 +328,11 @@ impl SetupDraft<'_> {
         if !may_read(self.owner)? {
             return Err(unmet(format!("let the user konsul read {}, which {name} names", path.display())));
         }
-        let copy = PathBuf::from(format!("/etc/konsul/tls/consul-{}.pem", name.trim_end_matches("_file")));
+        let copy = copy_of(name);
         self.add(&copy, file::read_regular(path).with_context(|| format!("read {}", path.display()))?, Readers::Konsul);
         let [path, shown] = [path, &copy].map(Path::display);
-        let why = format!("the user konsul cannot read it, and uses the copy {shown}");
+        let unreadable = if follows_key { "its key" } else { "it" };
+        let why = format!("the user konsul cannot read {unreadable}, and uses the copy {shown}");
         self.findings.push(Verdict::StaysBehind(LossKind::Renewals).on(format!("renewals of {path}"), why));
         Ok(copy)
     }
