@@ -117,7 +117,7 @@ cert_file = "/etc/consul.d/dc1-server-consul-0.pem"
 key_file = "/etc/consul.d/dc1-server-consul-0-key.pem"
 verify_incoming_https = true
 enable_local_script_checks = true
-service { name = "consul" }
+services = [{ name = "consul" }]
 service { name = "db" check { args = ["/bin/true"] interval = "1s" } }
 performance { raft_multiplier = 1 }
 watches = [{ type = "key" key = "color" args = ["/bin/sh", "-c", "printenv SITE >/run/site"] }]
