@@ -3,7 +3,7 @@
 # shellcheck shell=bash
 
 CURRENT_HOME=/usr/lib/current-consul
-# The secrets of the tokens are this and one digit: 1 read-only, 2 a service, 3 a role, 4 DNS, 5 the reads of a service.
+# The secrets of the tokens are this and one digit: 1 read-only, 2 a service, 3 a role, 4 DNS.
 CURRENT_SECRET=00000000-0000-4000-8000-00000000010
 
 # Turns the Consul in /usr/bin and /etc/consul.d of host $1 into the stand-in, before its first start, and switches access control on.
@@ -26,7 +26,7 @@ END
 # current_consul_plant HOST NAME: from now on, this agent responds in a way that no setting or object explains.
 #   dns         ledger.service.consul has another address than in the catalog
 #   anonymous   clients without a token may read keys and the catalog
-#   permission  the token of the service ledger may not register it
+#   permission  the token of the service ledger may read everything, and write nothing
 #   none        ends the difference
 current_consul_plant() {
   [[ $2 =~ ^(dns|anonymous|permission|none)$ ]] || return
@@ -55,12 +55,11 @@ current_consul_fill() {
   local n=0 grant job
   wait_until "Consul accepts policies" 60 manage PUT acl/policy '{"Name": "team/ledger", "Rules": "key_prefix \"ledger/\" { policy = \"write\" }"}'
   manage PUT acl/policy '{"Name": "job-billing", "Rules": "key_prefix \"billing/\" { policy = \"write\" }"}'
-  manage PUT acl/policy '{"Name": "discovery", "Rules": "node_prefix \"\" { policy = \"read\" } service_prefix \"\" { policy = \"read\" }"}'
   manage PUT acl/role '{"Name": "books", "Policies": [{"Name": "team/ledger"}],
     "TemplatedPolicies": [{"TemplateName": "builtin/node", "TemplateVariables": {"Name": "books"}}]}'
   for grant in '"Policies": [{"Name": "builtin/global-read-only"}]' \
     '"TemplatedPolicies": [{"TemplateName": "builtin/service", "TemplateVariables": {"Name": "ledger"}}]' \
-    '"Roles": [{"Name": "books"}]' '"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]' '"Policies": [{"Name": "discovery"}]'; do
+    '"Roles": [{"Name": "books"}]' '"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]'; do
     manage PUT acl/token "{\"SecretID\": \"$CURRENT_SECRET$((++n))\", $grant}"
   done
   for n in $HOSTS; do

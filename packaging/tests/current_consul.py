@@ -57,7 +57,6 @@ NEWER_FIELDS: dict[str, Object] = {
 # The subjects of the planted differences, which current_consul_fill creates.
 AUDITOR = "00000000-0000-4000-8000-000000000101"
 SERVICE = "00000000-0000-4000-8000-000000000102"
-DISCOVERY = "00000000-0000-4000-8000-000000000105"
 LEDGER_ADDRESS = "10.9.7.1"
 
 
@@ -280,7 +279,7 @@ def effective_token(request: Request) -> str:
     if not request.token and planted() == "anonymous" and request.path.startswith(("/v1/kv/", "/v1/catalog/", "/v1/health/")):
         return AUDITOR
     if request.token == SERVICE and planted() == "permission" and not request.path.startswith("/v1/acl/"):
-        return DISCOVERY
+        return AUDITOR
     return request.token or API_TOKENS.get("default") or CONFIGURED_DEFAULT or "anonymous"
 
 
