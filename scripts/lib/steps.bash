@@ -113,7 +113,7 @@ step_shellcheck() {
 step_python() {
   local scripts ruff mypy
   local typed=(scripts/bench-{agents,fleet} scripts/lib/*.py daemon/tests/clients/{consul_differential.py,differential})
-  typed+=(packaging/tests/{application,consul_clients,pause_client}.py)
+  typed+=(packaging/tests/{application,consul_clients,current_consul,pause_client}.py)
   mapfile -t scripts < <(grep -lrs --exclude-dir=node_modules '^#!.*python3$' scripts grafana packaging runbooks daemon/tests)
   # shellcheck source=/dev/null
   . scripts/lib/moto.bash && ruff=$(python_environment "$PWD" ruff==0.17.8) && mypy=$(python_environment "$PWD" mypy==2.5.0) &&
