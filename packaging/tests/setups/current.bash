@@ -29,5 +29,5 @@ stops_switch() {
 setup_prepared() {
   stops_switch 2 dns dns-answers ledger.service.consul
   stops_switch 2 anonymous responses "without a token"
-  stops_switch 1 permission permissions "allowed in Consul, denied in Konsul"
+  stops_switch 1 permission permissions "acl:read is allowed in Consul, denied in Konsul"
 }
