@@ -78,7 +78,7 @@ reboot() {
   on 1 konsulctl migrate switch
   reboot
   wait_until "Konsul has Consul's port" 60 on 1 konsulctl --server http://127.0.0.1:8500 cluster leader
-  [[ $(on 1 consul catalog services) == *web* && $(on 1 systemctl is-active consul.service) == inactive ]]
+  [[ $(on 1 consul catalog services) == *web* && $(on 1 systemctl show --property=MainPID --value consul.service) == 0 ]]
 }
 
 @test "an upgrade from 0.1.0 disables Konsul if Consul is enabled, but not on a member" {
@@ -149,7 +149,7 @@ END
   on 2 rm --force /run/site
   on 2 konsulctl migrate switch --accept-losses=checks,units
   [[ $(on 2 ss --listening --tcp --numeric) != *"8500 "* ]]
-  [[ $(secure kv get color) == blue && $(on 2 systemctl is-active consul.service) == inactive ]]
+  [[ $(secure kv get color) == blue && $(on 2 systemctl show --property=MainPID --value consul.service) == 0 ]]
   wait_until "the watch runs" 30 on 2 test -s /run/site
   [[ $(on 2 cat /run/site) == 'a "b" `c`' ]]
   secure kv put color green
