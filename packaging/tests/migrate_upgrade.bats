@@ -58,8 +58,9 @@ return_and_finish() {
 }
 
 @test "after a downgrade the previous release returns, and removing this version stops its service" {
+  switch_when_ready
   install_from "$PACKAGES" 1 2
-  prepare_again_and_switch
+  for n in $HOSTS; do wait_until "the unit of Consul is active" 30 on "$n" systemctl is-active consul.service; done
   install_from "$PREVIOUS_PACKAGES" 1 2
   for n in $HOSTS; do on "$n" systemctl restart konsul-migrate.service; done
   migrate 1 back
