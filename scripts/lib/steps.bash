@@ -249,7 +249,8 @@ move_setups() {
 }
 step_migrate() { BRIEF=1 on_hosts packaging/tests/migrate.bats && move_setups debian current; }
 step_moves() {
-  on_hosts packaging/tests/migrate{,_end}.bats && move_setups "$(basename --suffix=.bash packaging/tests/setups/*.bash)" || return
+  on_hosts packaging/tests/migrate{,_end,_health}.bats &&
+    move_setups "$(basename --suffix=.bash packaging/tests/setups/*.bash)" || return
   if [[ -n ${PREVIOUS_PACKAGES:-} ]]; then
     on_hosts packaging/tests/migrate_upgrade.bats
   else
