@@ -18,7 +18,7 @@ register() {
 # stored HOST DIRECTORY FILTER: applies the filter to the list of these files of Consul.
 stored() { find "$HOSTS_DIR/$1/root/opt/consul/$2" -maxdepth 1 -type f -exec cat {} + | jq --slurp --exit-status "$3"; }
 
-has_instances() { [[ $(manage GET 'health/service/api?passing' | jq length) == 6 ]]; }
+has_instances() { [[ $(manage GET 'health/service/api?passing' | jq length) == "$1" ]]; }
 
 is_watched() { [[ $(on 2 tail --lines=1 /srv/watched) == 6 ]]; }
 
@@ -31,7 +31,7 @@ ask_dns() {
 }
 
 observe() {
-  wait_until "six instances pass" 60 has_instances
+  wait_until "six instances pass" 60 has_instances 6
   wait_until "the watch has them" 30 is_watched
   on 2 sh -c 'echo 6 >/srv/watched'
   : >"$HOSTS_DIR/dns"
@@ -44,9 +44,10 @@ nothing_has_changed() {
   wait_until "both systems agree" 60 all_hosts_are prepared
   # The agent responds when the catalog has its state.
   for n in $HOSTS; do api "$n" "$MANAGEMENT" PUT 'agent/maintenance?enable=false' --fail; done
-  has_instances
+  manage GET health/service/api | jq --compact-output '.[] | [.Service.ID, (.Checks[] | .CheckID, .Status)]'
   uniq --count "$HOSTS_DIR/dns"
   on 2 cat /srv/watched
+  has_instances 6
   [[ $(sort --unique "$HOSTS_DIR/dns") == 6 && $(on 2 sort --unique /srv/watched) == 6 ]]
   for n in $HOSTS; do
     [[ -z $(on "$n" find /etc/consul.d /opt/consul /run -name '?konsul-migrate.hcl' -o -path '*/checks/konsul-migrate' -o -name '57-konsul*') ]]
@@ -121,6 +122,8 @@ is_held() { [[ $(on 2 systemctl show --property=SubState --value consul.service)
   switch_when_ready --accept-losses
   register 2 "$APP" 22 "$PASSES" 2
   api 2 "$AGENT" PUT agent/service/deregister/api23 --fail
+  # The agent keeps the change, with its token, until it has reached the restarted server.
+  wait_until "the instance is removed" 30 has_instances 5
   register 2 "$APP" 25 "$PASSES"
   manage DELETE "acl/token/$(api 1 "$AGENT" GET acl/token/self | jq --raw-output .AccessorID)"
   observe
