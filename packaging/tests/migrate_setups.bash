@@ -166,6 +166,17 @@ observation() {
 
 works() { "$@" >/dev/null && echo works; }
 
+# With TLS, a server of Consul sometimes resets the connection on which it sends a snapshot to a client. Only that error is retried.
+save_snapshot() {
+  local message
+  for _ in {1..5}; do
+    message=$(cli "$1" snapshot save "$HOSTS_DIR/nightly.snap" 2>&1) && return
+    echo "$message" >&2
+    [[ $message == *":8300: "*"connection reset"* ]] || break
+  done
+  return 1
+}
+
 app_invocation() { on "$1" systemctl show --property=InvocationID,ActiveState app.service; }
 
 app_restart() { on "$1" systemctl restart app.service && app_invocation "$1" >"$HOSTS_DIR/$1/app"; }
@@ -190,7 +201,7 @@ observe_host() {
   observation "web page" works request "$1" "$API/ui/"
   observation "reverse proxy" request "$1" "http://127.0.0.1/$key" --header "Host: consul.example.com"
   observation "consul catalog" cli "$1" catalog services -tags
-  observation "consul snapshot save" works cli "$1" snapshot save "$HOSTS_DIR/nightly.snap"
+  observation "consul snapshot save" works save_snapshot "$1"
   observation "application" works app_has_kept_running "$1"
   observation "application restart" works app_restart "$1"
   setup_observe "$1"
