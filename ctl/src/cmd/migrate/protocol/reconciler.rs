@@ -23,7 +23,7 @@ const COPYING_INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// After the switch, the requests that have waited are answered before Konsul restarts on agents, and later on servers.
 const RESTART_DELAY: Duration = Duration::from_secs(2);
-/// An agent of Consul waits this long for each server before it, which may be off.
+/// A server of Consul waits this long for each one before it, which may be off. A single server waits this long for all clients.
 const TURN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Consul refuses all tokens for a moment after its start. One that it still refuses after this time is gone for good.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -311,18 +311,19 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
 
     /// Returns whether Consul may restart. Its running servers do so in the order of their names, and keep their majority.
     ///
-    /// Clients wait for a single server. After its restart it knows only the members that run, and deregisters the others with their
+    /// A single server waits for its clients. After its restart it knows only the members that run, and deregisters the others with their
     /// services and sessions.
     async fn is_turn(&self, state: &State) -> anyhow::Result<bool> {
-        let is_server = self.report.is_server;
-        if !(is_server || state.has_one_server) || !self.host.has(Marker::ConsulAside) {
+        if !self.report.is_server || !self.host.has(Marker::ConsulAside) {
             return Ok(true);
         }
         let reports = self.cluster.prepared().await?;
+        let own = self.cluster.own_name();
         let before =
-            reports.iter().filter(|(name, it)| it.is_server && (!is_server || name.as_str() < self.cluster.own_name()));
+            reports.iter().filter(|(name, it)| if it.is_server { name.as_str() < own } else { state.has_one_server });
         let before: Vec<&Progress> = before.map(|(_, report)| report.progress_in(state)).collect();
-        let timeout = TURN_TIMEOUT * u32::try_from(before.len())?;
+        let turns = if state.has_one_server { 1 } else { u32::try_from(before.len())? };
+        let timeout = TURN_TIMEOUT * turns;
         Ok(before.iter().all(|progress| **progress == Progress::Done) || self.since.elapsed() > timeout)
     }
 
