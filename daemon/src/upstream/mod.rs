@@ -146,6 +146,11 @@ impl State {
         }
     }
 
+    /// Stops using a broken link. Returns `false` if another request has noticed it first.
+    fn discard(&mut self, broken: &Arc<Link>) -> bool {
+        self.link.take_if(|link| Arc::ptr_eq(link, broken)).is_some()
+    }
+
     fn connect_timeout(&self) -> Duration {
         if self.is_unconnected { RECONNECT_MAX } else { CONNECT_MAX }
     }
@@ -414,11 +419,11 @@ impl Upstream {
                     return Ok(response);
                 }
                 Err(SendFailure::Unsent(request)) => {
-                    self.discard(&link);
+                    self.state().discard(&link);
                     *request
                 }
                 Err(SendFailure::Lost) => {
-                    if self.discard(&link) && !self.is_watching {
+                    if self.state().discard(&link) && !self.is_watching {
                         self.pass_over(&link.server);
                     }
                     again.take().ok_or(UpstreamError::Lost)?
@@ -490,11 +495,6 @@ impl Upstream {
         let mut state = self.state();
         (state.attempt, state.is_unconnected) = (None, true);
         Err(why)
-    }
-
-    /// Stops using a broken link. Returns `false` if another request has noticed it first.
-    fn discard(&self, broken: &Arc<Link>) -> bool {
-        self.state().link.take_if(|link| Arc::ptr_eq(link, broken)).is_some()
     }
 
     /// Keeps the connection for the next heartbeats, unless this host stops: it waits until all connections have ended.
