@@ -113,13 +113,7 @@ if [ "$1" -eq 0 ]; then
   systemctl --no-reload disable %{units} konsul-archive.service konsul-migrate.service || :
 fi
 if [ "$1" -eq 0 ] || ! konsulctl migrate reload --help >/dev/null 2>&1; then
-  # After `konsulctl migrate switch`, the unit of Consul runs a command that versions before 0.5.0 lack. Without this drop-in it is only
-  # blocked. konsul-migrate.service adds the drop-in again when it starts.
-  for file in /run/systemd/system/*.d/zz-konsul-migrate.conf; do
-    [ -e "$file" ] || continue
-    systemctl stop --job-mode=ignore-requirements "$(basename "$(dirname "$file")" .d)" || true
-    rm -f "$file"
-  done
+  /usr/lib/konsul/stop-consul-substitute || :
 fi
 exit 0
 
