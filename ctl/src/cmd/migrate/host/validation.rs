@@ -48,6 +48,7 @@ pub(super) fn mistakes(mut config: Config, services: &serde_json::Value) -> anyh
         config.set(key, shown.as_str(), "this check");
     }
     for (name, content) in [("settings", config.text()), ("services.json", services.to_string())] {
+        #[expect(clippy::disallowed_methods, reason = "the file is only checked, and then deleted")]
         fs::write(dir.path().join(name), content).with_context(|| format!("write {shown}/{name}"))?;
     }
     let mut command = Command::new("konsuld");
