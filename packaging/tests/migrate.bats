@@ -317,10 +317,10 @@ switch_until() {
   paused=5
   signal STOP "$paused"
   on 1 systemd-run --unit=switch --collect konsulctl migrate switch
-  for step in copying ending_servers ending_clients ending_leader; do
-    wait_until "the step $step begins" 30 migration state ".attempt == $attempt and .step == \"$step\""
+  for step in copying comparing ending_servers ending_clients ending_leader; do
+    wait_until "the step $step begins" 90 migration state ".attempt == $attempt and .step == \"$step\""
     [[ $step != "$1" ]] || break
-    wait_until "host $other takes the step $step" 30 migration reports \
+    wait_until "host $other takes the step $step" 90 migration reports \
       ".n$other | .attempt == $attempt and .step == \"$step\" and .progress == \"done\""
     signal STOP "$other"
     signal CONT "$paused"
@@ -381,7 +381,7 @@ AFTER_RESTART='fencing|index|quiet|session'
   on 1 systemctl kill --signal=KILL switch.service
   signal KILL "$coordinator"
   signal KILL "$paused"
-  wait_until "the switch is decided" 60 migration state '.step == "switched"'
+  wait_until "the switch is decided" 150 migration state '.step == "switched"'
   began=$SECONDS
   signal KILL 1
   signal KILL 5
