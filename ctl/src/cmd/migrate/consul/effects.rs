@@ -90,7 +90,7 @@ pub(super) fn of_agent(documents: &[Document]) -> Vec<Finding> {
 
 fn differences(documents: &[Document]) -> impl Iterator<Item = Finding> {
     let is_client = !is_server(documents);
-    // `cluster.leave_on_shutdown` is no equivalent: a host that has left needs a new join token, and could not take part in `back`.
+    // `cluster.leave_on_shutdown` is not equivalent: a host that has left needs a new join token, and could not take part in `back`.
     let leaves = text(documents, "leave_on_terminate").map_or(is_client, |(on, _)| on == "true");
     let shut_down = "it stays in the catalog as failed, and returns at its next boot; for agents that never return, set \
                      cluster.leave_on_shutdown after `migrate finish`";

@@ -88,7 +88,7 @@ impl Registration {
         Self { body: without_empty(body), ..Self::default() }
     }
 
-    /// Returns the services of Consul's files by id. Of the body, they have only their tags.
+    /// Returns the services of Consul's files by id. Their bodies contain only tags.
     pub(super) fn in_files(documents: &[Document]) -> BTreeMap<String, Self> {
         let services = definitions::blocks(documents, ["service", "services"]).into_iter();
         let one = |(service, (id, token)): (_, (&str, &str))| {

@@ -18,7 +18,7 @@ const WITHOUT_PROCESS: &str = "# By `konsulctl migrate`: Konsul has replaced Con
                                ExecStart=+/bin/true\n";
 const UNBLOCKED: &str = "[Unit]\nDescription=Substitute for Consul, which Konsul has replaced\nConditionPathExists=\n\
                          AssertPathExists=\nStartLimitIntervalSec=0\n";
-/// Marks a start by the move itself, which is no reload.
+/// Marks a start by the move itself, which is not a reload.
 const OWN_START: &str = "/run/konsul/substitute-starts";
 /// The variables of the unit are meant for Consul.
 const RELOAD: &str = "/usr/bin/env -i /usr/bin/konsulctl migrate reload";
