@@ -1,6 +1,7 @@
 //! `/health/live` and `/health/ready`.
 
 use serde::{Deserialize, Serialize};
+use std::num::NonZeroUsize;
 
 /// 200 when `ok`, else 503.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,4 +16,7 @@ pub struct Health {
     /// The server that a host without one uses, as `host:port`; absent: the answering node is itself a server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server: Option<String>,
+    /// The number of acknowledged changes of services and checks that are not in the catalog yet; absent: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queued_changes: Option<NonZeroUsize>,
 }

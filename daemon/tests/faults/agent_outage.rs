@@ -47,7 +47,7 @@ fn changes_without_a_server_wait_and_are_made_later_with_the_rights_of_their_cli
     agent.start();
     wait_until("the agent has read the file", || {
         let health = agent.get("/health/ready").map_err(|error| error.to_string())?.text();
-        so(health.contains("wait for a server: 6"), health)
+        so(health.contains("wait for a server: 6") && health.contains(r#""queued_changes":6"#), health)
     });
     server.start();
     wait_until("no change waits", || so(!file.exists(), "the file still exists"));
@@ -154,6 +154,7 @@ fn a_server_without_a_leader_queues_changes_like_an_agent() {
         }
     }
     assert!(server.get("/health/ready").unwrap().text().contains("wait for a server: 2"));
+    assert!(server.get("/health/ready").unwrap().text().contains(r#""queued_changes":2"#));
     server.kill9();
     cluster.nodes.iter().for_each(Node::start);
     wait_until("no change waits", || so(!server.data_dir.join("pending.json").exists(), "the file still exists"));

@@ -136,6 +136,8 @@ pub(super) trait HostEffects {
     async fn has_consul_started(&mut self, target: Target) -> anyhow::Result<bool>;
     /// Returns whether the cluster can spare this node for a restart, and reserves the turn for it.
     async fn may_restart_konsul(&mut self) -> bool;
+    /// Returns whether the catalog is known to have all registrations that Konsul has acknowledged on this host.
+    async fn is_queue_empty(&mut self) -> bool;
     /// Returns whether `prepare` is known to give another result now.
     async fn is_outdated(&mut self) -> bool;
     /// Waits until a client is served, and returns the longest pause since [`Effect::StartProbe`]; `None`: unknown.

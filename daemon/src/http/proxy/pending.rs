@@ -13,6 +13,7 @@ use konsul_api::sync::lock;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 use std::io::{self, ErrorKind};
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
@@ -293,8 +294,11 @@ impl PendingChanges {
 
     /// Describes for users how many changes wait; `None`: there are none.
     pub fn described(&self) -> Option<String> {
-        let count = self.0.changes.borrow().len();
-        (count > 0).then(|| format!("changes of services and checks that wait for a server: {count}"))
+        self.count().map(|count| format!("changes of services and checks that wait for a server: {count}"))
+    }
+
+    pub(crate) fn count(&self) -> Option<NonZeroUsize> {
+        NonZeroUsize::new(self.0.changes.borrow().len())
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -25,7 +25,7 @@ use crate::{
 };
 use anyhow::ensure;
 use hyper::header::HeaderValue;
-use konsul_api::acl::Token;
+use konsul_api::{acl::Token, health::Health};
 use std::time::Duration;
 
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -190,6 +190,12 @@ impl HostEffects for LiveHost<'_> {
 
     async fn may_restart_konsul(&mut self) -> bool {
         units::may_restart_konsul().await
+    }
+
+    async fn is_queue_empty(&mut self) -> bool {
+        // Konsul may be restarting.
+        let Ok(response) = self.konsul.send(&ApiRequest::get("/health/ready")).await else { return false };
+        response.json::<Health>().await.is_ok_and(|health| health.queued_changes.is_none())
     }
 
     async fn is_outdated(&mut self) -> bool {

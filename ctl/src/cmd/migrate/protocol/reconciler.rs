@@ -194,10 +194,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
                 self.report_losses(&[Task::ForecastWayBack], state).await?;
                 self.start_consul_aside(state).await?;
             }
-            DesiredState::Holding => {
-                self.host.apply(Relay(RelayAction::Open)).await?;
-                self.report_losses(&[Task::CopyRegistrationsToConsul], state).await?;
-            }
+            DesiredState::Holding => self.host.apply(Relay(RelayAction::Open)).await?,
         }
         Ok(())
     }
@@ -207,7 +204,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         let is_konsul_aside = self.host.has(Marker::KonsulAside);
         Ok(match desired {
             DesiredState::Consul => self.restore_consul(state).await? && self.keep_up(state, was_done).await?,
-            DesiredState::Frozen | DesiredState::Holding => true,
+            DesiredState::Frozen => true,
             DesiredState::FrozenAside => self.host.has_consul_started(Target::ConsulAside).await?,
             DesiredState::Konsul => {
                 let delay = if self.report.is_server { 2 * RESTART_DELAY } else { RESTART_DELAY };
@@ -218,7 +215,15 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
                     return Ok(false);
                 }
                 self.host.relay_to(Target::KonsulAside).await?;
-                self.host.has_consul_started(Target::ConsulAside).await?
+                // A restarted agent queues registrations for some seconds. Clients should not have to wait for those.
+                self.host.has_consul_started(Target::ConsulAside).await? && self.host.is_queue_empty().await
+            }
+            DesiredState::Holding => {
+                let is_complete = self.host.is_queue_empty().await;
+                if is_complete {
+                    self.report_losses(&[Task::CopyRegistrationsToConsul], state).await?;
+                }
+                is_complete
             }
         })
     }

@@ -20,7 +20,7 @@ pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::get("/health/live", "Check whether this process is alive")
         .with_json_errors()
         // Any response proves that the process is alive.
-        .handler(Handler::Process(|_, request| Ok(health(request, Vec::new(), Vec::new())))),
+        .handler(Handler::Process(|_, request| Ok(respond(request, &health(Vec::new()))))),
     RouteBuilder::get("/health/ready", "Check whether this node is ready")
         .with_json_errors()
         .handler(Handler::Process(|node, request| Ok(ready(node, request)))),
@@ -30,13 +30,13 @@ pub(crate) const ROUTES: &[Route] = &[
 
 fn ready(node: NodeState<'_>, request: &ApiRequest<'_>) -> Response<Body> {
     match node {
-        NodeState::Waiting(waiting, _) => health(request, vec![waiting.why_no_member()], Vec::new()),
+        NodeState::Waiting(waiting, _) => respond(request, &health(vec![waiting.why_no_member()])),
         NodeState::Member(context) => member_ready(context, request),
         NodeState::Agent(agent) => {
             let reasons = agent_not_ready(agent);
             let warnings = agent.pending.described().into_iter().chain(agent.host.datacenter.misfit()).collect();
             let server = Some(agent.upstream.server().unwrap_or_default());
-            respond(request, &Health { ok: reasons.is_empty(), reasons, warnings, server })
+            respond(request, &Health { warnings, server, queued_changes: agent.pending.count(), ..health(reasons) })
         }
     }
 }
@@ -60,11 +60,11 @@ fn member_ready(context: &Context, request: &ApiRequest<'_>) -> Response<Body> {
     reasons.extend(context.cluster.certificates.not_ready());
     let mut warnings = context.cluster.certificates.warnings();
     warnings.extend(context.cluster.pending.described());
-    health(request, reasons, warnings)
+    respond(request, &Health { warnings, queued_changes: context.cluster.pending.count(), ..health(reasons) })
 }
 
-fn health(request: &ApiRequest<'_>, reasons: Vec<String>, warnings: Vec<String>) -> Response<Body> {
-    respond(request, &Health { ok: reasons.is_empty(), reasons, warnings, server: None })
+fn health(reasons: Vec<String>) -> Health {
+    Health { ok: reasons.is_empty(), reasons, warnings: Vec::new(), server: None, queued_changes: None }
 }
 
 /// Returns 200, or 503 with the reasons.

@@ -158,6 +158,9 @@ impl HostEffects for Node<'_> {
                     world.violate("outdated registrations replace those of clients");
                 }
             }
+            if task == Task::CopyRegistrationsToConsul && world.hosts[self.id].disk.has_queued_registration {
+                world.violate("a queued registration is lost");
+            }
             Ok(Losses::default())
         };
         self.effect(Event::Task(task), run).await
@@ -173,6 +176,10 @@ impl HostEffects for Node<'_> {
 
     async fn may_restart_konsul(&mut self) -> bool {
         self.read(|world| world.servers(System::Konsul).all(|server| server.konsul != Process::Stopped))
+    }
+
+    async fn is_queue_empty(&mut self) -> bool {
+        !std::mem::take(&mut self.simulation.world.borrow_mut().hosts[self.id].disk.has_queued_registration)
     }
 
     async fn is_outdated(&mut self) -> bool {
@@ -213,6 +220,7 @@ impl ClusterEffects for Node<'_> {
     }
 
     async fn reports(&self) -> anyhow::Result<Reports> {
+        assert!(self.read(|world| world.hosts[self.id].is_server), "only servers may read reports");
         self.read(|world| self.reach_konsul(world).map(|()| world.reports.clone()))
     }
 

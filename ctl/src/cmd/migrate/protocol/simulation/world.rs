@@ -35,6 +35,7 @@ pub(super) struct Disk {
     pub(super) is_configured: bool,
     pub(super) is_installed: bool,
     pub(super) is_member: bool,
+    pub(super) has_queued_registration: bool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -116,6 +117,10 @@ impl Host {
     }
 
     pub(super) fn apply(&mut self, effect: Effect) -> anyhow::Result<()> {
+        // A client registers at the last moment.
+        if effect == Effect::Clear(Marker::KonsulServes) && self.reaches(System::Konsul) {
+            self.disk.has_queued_registration = true;
+        }
         match effect {
             Effect::Set(marker) => drop(self.disk.markers.insert(marker)),
             Effect::Clear(marker) => drop(self.disk.markers.remove(&marker)),
