@@ -39,6 +39,9 @@ settings_of() { on "$1" sh -c 'find /etc/konsul /etc/systemd/system /var/lib/kon
   before=$(settings_of 1 && settings_of 2)
   token=$(invitation)
   migrate 2 prepare - <<<"$token"
+  put_file 2 /etc/consul.d/broken.hcl <<<'ports {'
+  wait_until "status names the file" 30 eval 'migrate 1 status | grep "failed: .*broken.hcl"'
+  on 2 rm /etc/consul.d/broken.hcl
   fails_with 3 "only after the switch" migrate 1 finish --yes
   fails_with 2 --yes migrate 2 cancel
   migrate 2 cancel --yes

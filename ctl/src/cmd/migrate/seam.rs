@@ -138,8 +138,8 @@ pub(super) trait HostEffects {
     async fn may_restart_konsul(&mut self) -> bool;
     /// Returns whether the catalog is known to have all registrations that Konsul has acknowledged on this host.
     async fn is_queue_empty(&mut self) -> bool;
-    /// Returns whether `prepare` is known to give another result now.
-    async fn is_outdated(&mut self) -> bool;
+    /// Returns whether `prepare` would give another result now.
+    async fn is_outdated(&mut self) -> anyhow::Result<bool>;
     /// Waits until a client is served, and returns the longest pause since [`Effect::StartProbe`]; `None`: unknown.
     async fn end_probe(&mut self) -> Option<Duration>;
 }

@@ -198,11 +198,10 @@ impl HostEffects for LiveHost<'_> {
         response.json::<Health>().await.is_ok_and(|health| health.queued_changes.is_none())
     }
 
-    async fn is_outdated(&mut self) -> bool {
+    async fn is_outdated(&mut self) -> anyhow::Result<bool> {
         match &self.derived {
-            Some((fingerprint, has_changed)) if *fingerprint == self.fingerprint() => *has_changed,
-            // Consul may be restarting. A switch reports a failure that lasts.
-            Some(_) | None => self.has_setup_changed().await.unwrap_or(false),
+            Some((fingerprint, has_changed)) if *fingerprint == self.fingerprint() => Ok(*has_changed),
+            Some(_) | None => self.has_setup_changed().await,
         }
     }
 

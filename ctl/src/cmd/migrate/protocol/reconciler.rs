@@ -335,8 +335,12 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
     /// Copies what has changed in the running Consul. Returns whether Consul works.
     async fn keep_up(&mut self, state: &State, was_done: bool) -> anyhow::Result<bool> {
         let step = state.step_of(self.cluster.own_name());
-        if step.pauses_clients() || (step == Step::Comparing && was_done) {
+        if step.pauses_clients() {
             return Ok(true);
+        }
+        if step == Step::Comparing && was_done {
+            // Other hosts may compare for minutes, in which TTL checks would expire. The report keeps the result of the comparison.
+            return self.host.run(Task::CopyRegistrationsToKonsul, state).await.map(|_losses| true);
         }
         self.host.set_drop_in(Marker::ConsulStaysKilled, step == Step::Comparing).await?;
         if !was_done && !self.host.has_consul_started(Target::Owner).await? {
@@ -353,12 +357,15 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
             }
         }
         let mut tasks = vec![Task::CopyServiceFiles, Task::CopyRegistrationsToKonsul];
-        if step == Step::Prepared {
-            self.report.is_outdated = self.host.is_outdated().await;
-        } else if !was_done {
-            tasks.push(if step == Step::Copying { Task::CheckSetup } else { Task::Compare });
+        if step == Step::Comparing {
+            tasks.extend([Task::Compare, Task::CopyRegistrationsToKonsul]);
+        } else if step == Step::Copying && !was_done {
+            tasks.push(Task::CheckSetup);
         }
         self.report_losses(&tasks, state).await?;
+        if step == Step::Prepared {
+            self.report.is_outdated = self.host.is_outdated().await?;
+        }
         Ok(true)
     }
 }

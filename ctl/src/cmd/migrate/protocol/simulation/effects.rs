@@ -182,8 +182,8 @@ impl HostEffects for Node<'_> {
         !std::mem::take(&mut self.simulation.world.borrow_mut().hosts[self.id].disk.has_queued_registration)
     }
 
-    async fn is_outdated(&mut self) -> bool {
-        false
+    async fn is_outdated(&mut self) -> anyhow::Result<bool> {
+        Ok(false)
     }
 
     async fn end_probe(&mut self) -> Option<Duration> {
