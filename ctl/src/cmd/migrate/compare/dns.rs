@@ -17,6 +17,7 @@ const SECRET_OPTION: u16 = 65_001;
 const PLAIN_BYTES: u16 = 512;
 /// A reply with more records may be a random selection, even over TCP.
 const RECORDS_MAX: usize = 200;
+pub(super) const TTL_ITEM: &str = "the TTL";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Subject {
@@ -103,7 +104,7 @@ impl Lookup {
         if self.subject == Subject::Foreign {
             return observation;
         }
-        observation.items.extend(records.first().map(|record| ("the TTL".to_owned(), format!("{} s", record.ttl))));
+        observation.items.extend(records.first().map(|record| (TTL_ITEM.to_owned(), format!("{} s", record.ttl))));
         if self.is_tcp && records.len() <= RECORDS_MAX {
             observation.list(records.iter().map(|record| match &record.data {
                 RData::SRV(service) => format!("port {}", service.port),

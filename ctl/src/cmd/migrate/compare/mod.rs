@@ -14,6 +14,7 @@ pub(super) use scope::{DnsScope, Endpoint, Listener, Scope};
 
 use super::loss::{LossKind, Losses};
 use changes::Changes;
+use dns::{Subject, TTL_ITEM};
 use http::{Connections, Read};
 use observation::{Difference, MISSING, Observation, differences};
 use requests::{Content, Request};
@@ -110,6 +111,12 @@ impl Comparison<'_> {
         }
         let kind = match content {
             _ if consul.status.is_none() => LossKind::NotCompared,
+            // `plan` names the settings behind these differences with the same kinds, so the operator need not accept a wider one.
+            Content::Dns(lookup) if lookup.subject == Subject::Foreign => LossKind::Recursors,
+            Content::Dns(_) if differences.iter().all(|it| it.item.as_deref() == Some(TTL_ITEM)) => {
+                LossKind::DnsRecords
+            }
+            Content::Http(Read::Headers, _) if consul.status == konsul.status => LossKind::Headers,
             Content::Dns(_) => LossKind::DnsAnswers,
             Content::Http(Read::Permissions(_) | Read::WithoutCertificate, _) => LossKind::Permissions,
             Content::Http(..) => LossKind::Responses,

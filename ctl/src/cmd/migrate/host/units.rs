@@ -1,15 +1,17 @@
 //! Starts and stops the systemd units of Consul and Konsul on this host.
 
 use super::{
-    installation::Installation,
+    installation::{self, Installation},
     ports::Protocol,
     system::{self, systemctl},
 };
 use crate::{
+    client::{ApiRequest, Client},
     cmd::migrate::seam::{Target, UnitAction},
     server::ADMIN_SOCKET,
 };
 use anyhow::ensure;
+use konsul_api::{cluster::RestartPermit, operator::AutopilotHealth};
 use std::{
     io::ErrorKind,
     net::{TcpListener, UdpSocket},
@@ -25,6 +27,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub(super) async fn may_restart_konsul() -> bool {
     let server = format!("unix://{ADMIN_SOCKET}");
     system::run("konsulctl", &["--server", &server, "cluster", "can-restart", "--hand-over"]).await.is_ok()
+        || take_turn_of_two(&installation::konsul()).await
+}
+
+/// A cluster of two voters can spare neither. They restart in turn while both are healthy, and requests wait, as with a single one.
+async fn take_turn_of_two(konsul: &Client) -> bool {
+    let Ok(health) = konsul.get::<AutopilotHealth>("/v1/operator/autopilot/health").await else { return false };
+    let voters = health.servers.iter().flatten().filter(|server| server.voter);
+    voters.map(|server| server.healthy).eq([true; 2])
+        && konsul.json::<RestartPermit>(&ApiRequest::post("/v1/cluster/restart-turn")).await.is_ok()
 }
 
 /// Returns when systemd has noticed the end of the process. An earlier stop would run `ExecStop=`, which often is `consul leave`.

@@ -23,8 +23,10 @@ const COPYING_INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// After the switch, the requests that have waited are answered before Konsul restarts on agents, and later on servers.
 const RESTART_DELAY: Duration = Duration::from_secs(2);
-/// A server of Consul waits this long for each one before it, which may be off. A single server waits this long for all clients.
+/// A server of Consul waits this long for each one before it, which may be off.
 const TURN_TIMEOUT: Duration = Duration::from_secs(15);
+/// A single server waits this long for all clients. The relay serves them meanwhile.
+const CLIENTS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Consul refuses all tokens for a moment after its start. One that it still refuses after this time is gone for good.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -327,8 +329,7 @@ impl<H: HostEffects, C: ClusterEffects> Reconciler<'_, H, C> {
         let before =
             reports.iter().filter(|(name, it)| if it.is_server { name.as_str() < own } else { state.has_one_server });
         let before: Vec<&Progress> = before.map(|(_, report)| report.progress_in(state)).collect();
-        let turns = if state.has_one_server { 1 } else { u32::try_from(before.len())? };
-        let timeout = TURN_TIMEOUT * turns;
+        let timeout = if state.has_one_server { CLIENTS_TIMEOUT } else { TURN_TIMEOUT * u32::try_from(before.len())? };
         Ok(before.iter().all(|progress| **progress == Progress::Done) || self.since.elapsed() > timeout)
     }
 
