@@ -23,6 +23,8 @@ use std::collections::BTreeMap;
 
 pub(super) const TOKEN: Kind =
     Kind { word: "token", list: "/v1/acl/tokens", one: "/v1/acl/token", key: "AccessorID", columns: &[] };
+/// Stands for a secret that a cluster does not reveal.
+pub(super) const HIDDEN: &str = "<hidden>";
 /// The members by which a token has permissions.
 const GRANTS: [&str; 4] = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities"];
 
@@ -57,9 +59,45 @@ pub(super) struct Inventory {
 #[derive(Debug, Default)]
 pub(super) struct Destination {
     pub(super) settings: Settings,
-    /// Without their secrets.
-    pub(super) tokens: Vec<Value>,
+    /// By accessor, without their secrets.
+    pub(super) tokens: BTreeMap<String, Value>,
     pub(super) rules: Vec<Value>,
+}
+
+/// The complete objects of one cluster, by their entries in its lists. An entry has the index of its object, and the names of its links.
+///
+/// Clients wait during the last pass of a move. With the cache, that pass sends requests only for the objects that have changed.
+#[derive(Default)]
+pub(super) struct ObjectCache {
+    previous_pass: BTreeMap<String, Value>,
+    current_pass: BTreeMap<String, Value>,
+}
+
+impl ObjectCache {
+    fn begin_pass(&mut self) {
+        self.previous_pass = std::mem::take(&mut self.current_pass);
+    }
+
+    async fn get_or_read<E>(
+        &mut self,
+        listed: &Value,
+        read: impl Future<Output = Result<Value, E>>,
+    ) -> Result<Value, E> {
+        let entry = listed.to_string();
+        let object = match self.previous_pass.remove(&entry) {
+            Some(unchanged) => unchanged,
+            None => read.await?,
+        };
+        // Without an index, a change would not show. A server that has just joined may reveal the secret later.
+        if listed["ModifyIndex"].as_u64() > Some(0) && object["SecretID"] != HIDDEN {
+            self.current_pass.insert(entry, object.clone());
+        }
+        Ok(object)
+    }
+}
+
+pub(super) fn by_accessor(tokens: Vec<Value>) -> BTreeMap<String, Value> {
+    tokens.into_iter().map(|token| (text(&token, "AccessorID").to_owned(), token)).collect()
 }
 
 impl Settings {
@@ -81,22 +119,27 @@ impl Settings {
 
 impl Destination {
     pub(super) async fn read(cluster: &Client) -> anyhow::Result<Self> {
-        let tokens = TOKEN.all(cluster).await?;
+        let tokens = by_accessor(TOKEN.all(cluster).await?);
         Ok(Self { settings: Settings::read(cluster).await?, tokens, rules: RULE.all(cluster).await? })
     }
 
     pub(super) fn token(&self, accessor: &str) -> Option<&Value> {
-        self.tokens.iter().find(|token| text(token, "AccessorID") == accessor)
+        self.tokens.get(accessor)
     }
 }
 
 impl Inventory {
     pub(super) async fn read(source: &Client) -> anyhow::Result<Self> {
+        Self::read_cached(source, &mut ObjectCache::default()).await
+    }
+
+    pub(super) async fn read_cached(source: &Client, cache: &mut ObjectCache) -> anyhow::Result<Self> {
+        cache.begin_pass();
         refuse_weak_token(source).await?;
         let settings = Settings::read(source).await?;
-        let tokens = tokens(source).await?;
-        let policies = each(&POLICY, source).await?;
-        let roles = each(&ROLE, source).await?;
+        let tokens = tokens(source, cache).await?;
+        let policies = each(&POLICY, source, cache).await?;
+        let roles = each(&ROLE, source, cache).await?;
         let rules = RULE.all(source).await?;
         let holders: Vec<&Value> = tokens.iter().chain(&roles).chain(&rules).collect();
         let mut templates = templates::read(&holders, source).await?;
@@ -106,7 +149,7 @@ impl Inventory {
             policies,
             roles,
             templates,
-            methods: each(&METHOD, source).await?,
+            methods: each(&METHOD, source, cache).await?,
             rules,
             legacy: translations(&tokens, source).await?,
             default_token: None,
@@ -157,15 +200,15 @@ async fn refuse_weak_token(source: &Client) -> anyhow::Result<()> {
 }
 
 /// Returns the complete objects of a kind, because a list omits their long members.
-async fn each(kind: &Kind, source: &Client) -> anyhow::Result<Vec<Value>> {
+async fn each(kind: &Kind, source: &Client, cache: &mut ObjectCache) -> anyhow::Result<Vec<Value>> {
     let mut complete = Vec::new();
     for listed in kind.all(source).await? {
-        complete.push(source.get(kind.path(&listed)).await?);
+        complete.push(cache.get_or_read(&listed, Box::pin(source.get(kind.path(&listed)))).await?);
     }
     Ok(complete)
 }
 
-async fn tokens(source: &Client) -> anyhow::Result<Vec<Value>> {
+async fn tokens(source: &Client, cache: &mut ObjectCache) -> anyhow::Result<Vec<Value>> {
     // Konsul cannot reveal the secret of its first token, except to a client that sends it.
     let own = match source.get("/v1/acl/token/self").await {
         // A client of the admin socket has no token.
@@ -178,7 +221,7 @@ async fn tokens(source: &Client) -> anyhow::Result<Vec<Value>> {
             complete.push(own.clone());
             continue;
         }
-        match source.get(TOKEN.path(&listed)).await {
+        match cache.get_or_read(&listed, Box::pin(source.get(TOKEN.path(&listed)))).await {
             // It has expired meanwhile, or its client has logged out.
             Err(error) if matches!(error.status(), Some(403 | 404)) => {}
             token => complete.push(token?),
@@ -212,5 +255,29 @@ pub(crate) async fn default_token(agent: &Client) -> anyhow::Result<Option<Value
         Ok(token) => Ok(Some(token).filter(|token| text(token, "AccessorID") != ANONYMOUS)),
         Err(error) if matches!(error.status(), Some(401 | 403)) => Ok(None),
         Err(error) => Err(error.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_object_is_read_again_unless_its_entry_shows_that_it_is_unchanged() {
+        let mut cache = ObjectCache::default();
+        for (index, role, stored, expected) in [
+            (1, "a", "first", "first"),
+            (1, "a", "unread", "first"),
+            (2, "a", "changed", "changed"),
+            (2, "b", HIDDEN, HIDDEN),
+            (2, "b", "revealed", "revealed"),
+            (0, "b", "old", "old"),
+            (0, "b", "new", "new"),
+        ] {
+            cache.begin_pass();
+            let listed = json!({ "ModifyIndex": index, "Roles": [{ "Name": role }] });
+            let object = cache.get_or_read(&listed, async { anyhow::Ok(json!({ "SecretID": stored })) }).await;
+            assert_eq!(object.unwrap()["SecretID"], expected);
+        }
     }
 }

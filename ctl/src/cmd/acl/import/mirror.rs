@@ -2,7 +2,7 @@
 
 use super::{
     dns::{self, DnsTokens},
-    inventory::{Destination, Inventory, TOKEN},
+    inventory::{Destination, Inventory, ObjectCache, TOKEN},
     plan::{self, Object},
     request::request,
     surplus::surplus,
@@ -23,10 +23,12 @@ use konsul_api::acl::{Mode, ModeAnswer, ModeRequest};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-/// Copies in one direction. A second pass writes only the objects that have changed since the first one.
+/// Copies in one direction. A second pass reads and writes only the objects that have changed since the first one.
 #[derive(Default)]
 pub(crate) struct Mirror {
     written: BTreeSet<String>,
+    consul_cache: ObjectCache,
+    konsul_cache: ObjectCache,
 }
 
 impl Mirror {
@@ -37,7 +39,7 @@ impl Mirror {
         konsul: &Context,
         dns_tokens: &DnsTokens,
     ) -> anyhow::Result<Vec<String>> {
-        let mut source = Box::pin(Inventory::read(consul)).await?.expanded();
+        let mut source = Box::pin(Inventory::read_cached(consul, &mut self.consul_cache)).await?.expanded();
         if source.settings.allows_by_default {
             return Err(unmet(
                 "Consul allows what no rule denies, and Konsul would refuse those requests. First give the clients \
@@ -49,11 +51,11 @@ impl Mirror {
         for it in surplus(&source, &Inventory::listed(&konsul.client).await?) {
             delete(it.kind, it.object, &konsul.client).await?;
         }
-        let plan = plan::plan(&source, &Destination::read(&konsul.client).await?, now_ms());
+        let destination = Destination::read(&konsul.client).await?;
+        let plan = plan::plan(&source, &destination, now_ms());
         let left = self.write(plan.items, konsul).await?;
         // An earlier copy of such a token would keep permissions that it has lost.
-        for token in TOKEN.all(&konsul.client).await? {
-            let accessor = text(&token, "AccessorID");
+        for (accessor, token) in destination.tokens {
             if accessor != ANONYMOUS && left.iter().any(|line| line.starts_with(&format!("token {accessor}:"))) {
                 delete(&TOKEN, &token, &konsul.client).await?;
             }
@@ -63,8 +65,8 @@ impl Mirror {
 
     /// Copies Konsul's access control. Consul keeps the objects that could not come along. Returns what stays behind.
     pub(crate) async fn copy_to_consul(&mut self, konsul: &Client, consul: &Context) -> anyhow::Result<Vec<String>> {
-        let source = Box::pin(Inventory::read(konsul)).await?;
-        let originals = Box::pin(Inventory::read(&consul.client)).await?;
+        let source = Box::pin(Inventory::read_cached(konsul, &mut self.konsul_cache)).await?;
+        let originals = Box::pin(Inventory::read_cached(&consul.client, &mut self.consul_cache)).await?;
         let changes = write_back::changes(&originals, source, now_ms()).await?;
         for it in changes.deletions {
             delete(it.kind, it.object, &consul.client).await?;

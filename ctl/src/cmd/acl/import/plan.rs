@@ -3,7 +3,7 @@
 //! A token is imported with all of its rules or not at all, because a missing rule may be one that denies.
 
 use super::{
-    inventory::{Destination, Inventory, Settings},
+    inventory::{Destination, HIDDEN, Inventory, Settings},
     templates::{LINK_FIELDS, TEMPLATED},
 };
 use crate::{
@@ -17,7 +17,6 @@ use konsul_api::time::parse_rfc3339;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-const HIDDEN: &str = "<hidden>";
 /// Members that describe the stored row, and the rules of a legacy token, which become a policy.
 const BOOKKEEPING: [&str; 7] = ["ID", "Hash", "CreateIndex", "ModifyIndex", "CreateTime", "Legacy", "Rules"];
 /// The members of a token that cannot be changed after its creation.
@@ -448,7 +447,7 @@ mod tests {
             json!({ "AccessorID": "limited", "NodeIdentities": [{ "NodeName": "n1", "Novel": 1 }] }),
         ];
         let source = Inventory { settings: consul("dc1"), tokens, ..Inventory::default() };
-        let here = Destination { tokens: vec![json!({ "AccessorID": "known" })], ..konsul() };
+        let here = Destination { tokens: [("known".to_owned(), json!({ "AccessorID": "known" }))].into(), ..konsul() };
         let plan = plan(&source, &here, 1_700_000_000_000);
         assert_eq!(plan.items[0].verdict, Verdict::NotNeeded("it has expired".to_owned()));
         assert_eq!(left(&plan), ["token hidden", "TemplatedPolicies of token known", "token limited"]);

@@ -6,7 +6,7 @@
 use super::{
     dns,
     forecast::{CopiedBy, verdicts},
-    inventory::{Destination, Inventory},
+    inventory::{Destination, Inventory, by_accessor},
     mesh_rules,
     plan::{Noun, Object, item_name, plan, rule_meaning},
     surplus::{Surplus, surplus},
@@ -57,9 +57,9 @@ pub(super) async fn changes(consul: &Inventory, mut konsul: Inventory, now_ms: u
         }
     }
     let Inventory { settings, tokens, rules, .. } = consul.clone();
-    let mut destination = Destination { settings, tokens, rules };
+    let mut destination = Destination { settings, tokens: by_accessor(tokens), rules };
     // Otherwise the anonymous token would keep a link to a policy that is about to be deleted.
-    destination.tokens.iter_mut().filter_map(|token| token.get_mut("Policies")?.as_array_mut()).for_each(|links| {
+    destination.tokens.values_mut().filter_map(|token| token.get_mut("Policies")?.as_array_mut()).for_each(|links| {
         links.retain(|link| {
             !changes.deletions.iter().any(|it| it.noun == Noun::Policy && it.object["Name"] == link["Name"])
         });
@@ -223,7 +223,9 @@ mod tests {
         let mut konsul = consul.clone().expanded();
         konsul.tokens[0] = only(&konsul.tokens[0], &["AccessorID", "Policies"]);
         change(&mut konsul);
-        let items = plan(&konsul, &Destination { tokens: consul.tokens.clone(), ..Destination::default() }, 0).items;
+        let items =
+            plan(&konsul, &Destination { tokens: by_accessor(consul.tokens.clone()), ..Destination::default() }, 0)
+                .items;
         let items = WriteBack { consul: &consul, konsul: &konsul, kept: &BTreeSet::new() }.reduce(items);
         items.into_iter().filter_map(shown).collect()
     }
