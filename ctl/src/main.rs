@@ -2,12 +2,14 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests make files and tasks as they like"))]
 
+mod acl;
 mod args;
 mod backup_conf;
 mod bearer;
 mod checksum;
 mod child;
 mod client;
+mod cluster;
 mod cmd;
 mod complete;
 mod connection;
@@ -23,11 +25,13 @@ mod hint;
 mod interrupt;
 mod journal;
 mod json;
+mod keys;
 #[cfg(test)]
 #[path = "../../daemon/tests/mangled/mod.rs"]
 mod mangled;
 mod output;
 mod path;
+mod precondition;
 mod prompt;
 mod server;
 mod shell;
@@ -37,7 +41,7 @@ mod waiting;
 use crate::{
     args::Args,
     client::{Client, ClientError},
-    cmd::leaderless,
+    cluster::leaderless,
     context::Context,
     exit::{Exit, Stopped},
     output::{Output, ReaderGone},

@@ -1,8 +1,11 @@
 //! Prompts for a user at the terminal.
 
-use crate::{exit::usage, output::Output};
+use crate::{context::Context, exit::usage, file, output::Output};
 use anyhow::Context as _;
-use std::io::{self, IsTerminal as _};
+use std::{
+    io::{self, IsTerminal as _},
+    path::PathBuf,
+};
 
 /// Returns whether there is a user who can answer a question.
 pub(crate) fn is_possible(output: Output) -> bool {
@@ -25,4 +28,20 @@ pub(crate) fn line(question: &str, output: Output) -> anyhow::Result<String> {
     let mut reply = String::new();
     io::stdin().read_line(&mut reply).context("read the reply from the terminal")?;
     Ok(reply)
+}
+
+/// Reads a token. Tokens from a file or standard input appear neither in the process list nor in the shell history or the log of sudo.
+pub(crate) fn read_token(
+    given: Option<String>,
+    token_file: Option<PathBuf>,
+    context: &Context,
+) -> anyhow::Result<String> {
+    if let Some(path) = token_file {
+        return file::text_file(&path).with_context(|| format!("read the token from {}", path.display()));
+    }
+    match given {
+        Some(token) if token != "-" => Ok(token),
+        Some(_) | None if io::stdin().is_terminal() => line("Paste the token: ", context.output),
+        Some(_) | None => file::read_text("-").context("read the token from standard input"),
+    }
 }

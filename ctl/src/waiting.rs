@@ -1,6 +1,6 @@
 //! Prints for users at a terminal what a slow request waits for, and how long that may take. Scripts get no such line.
 
-use crate::{cmd::leaderless, context::Context};
+use crate::{cluster::leaderless, context::Context};
 use std::{convert::Infallible, time::Duration};
 use tokio::time;
 

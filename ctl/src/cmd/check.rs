@@ -1,8 +1,8 @@
 //! `konsulctl cluster check`: checks within seconds whether a cluster is healthy. Changes nothing unless writing is allowed.
 
-use super::{leaderless, node::health};
 use crate::{
     client::{ApiRequest, Client},
+    cluster::{health, leaderless},
     context::Context,
     exit::{Exit, unmet},
     path::Path,

@@ -1,35 +1,32 @@
 //! `konsulctl cluster`: operations that Consul's API does not have.
 
-use super::check;
-use super::compare;
-use super::leaderless;
-use super::membership::{self, Change, Force};
-use super::node;
-use super::restart;
-use super::snapshot::{self as cmd_snapshot, Konsuld, Restore, RestoreHow, Save, Snapshot};
-use super::token;
+use super::{
+    check, compare,
+    membership::{self, Change, Force},
+    restart,
+    snapshot::{self as cmd_snapshot, Konsuld, Restore, RestoreHow, Save, Snapshot},
+    token,
+};
 use crate::{
     client::ApiRequest,
+    cluster::{self, leaderless},
     context::Context,
     duration::now_ms,
     exit::{Exit, usage},
-    file,
     output::{self, Cell, Word, alarming, with_age, yes_no},
     path::Path,
-    prompt, server,
+    prompt::read_token,
+    server,
 };
-use anyhow::Context as _;
-use konsul_api::token::Token;
 use konsul_api::{
     cluster::{
         ClusterStatus, DigestAnswer, EnteredAnswer, JoinClusterRequest, Leader, Member, MemberState, NodeStatus, Role,
         SnapshotAnswer, TransferAnswer, TransferRequest,
     },
     number::majority,
+    token::Token,
 };
-use std::io::{self, IsTerminal as _};
-use std::path::PathBuf;
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 /// Timeout of forming and joining a cluster, which take a few elections, or a copy of the data.
 const ENTER: Duration = Duration::from_secs(60);
@@ -251,22 +248,6 @@ async fn init(context: &Context) -> anyhow::Result<Exit> {
     context.show(&request, text).await
 }
 
-/// Reads a token. Tokens from a file or standard input appear neither in the process list nor in the shell history or the log of sudo.
-pub(crate) fn read_token(
-    given: Option<String>,
-    token_file: Option<PathBuf>,
-    context: &Context,
-) -> anyhow::Result<String> {
-    if let Some(path) = token_file {
-        return file::text_file(&path).with_context(|| format!("read the token from {}", path.display()));
-    }
-    match given {
-        Some(token) if token != "-" => Ok(token),
-        Some(_) | None if io::stdin().is_terminal() => prompt::line("Paste the token: ", context.output),
-        Some(_) | None => file::read_text("-").context("read the token from standard input"),
-    }
-}
-
 async fn join(token: &str, via: Vec<String>, context: &Context) -> anyhow::Result<Exit> {
     // A malformed token is rejected here, without a request.
     let token = Token::parse(token)?.render();
@@ -304,7 +285,7 @@ async fn status(context: &Context) -> anyhow::Result<Exit> {
 
 /// Describes the answering host if it is an agent, which has forwarded the request for the status.
 async fn own_agent(context: &Context) -> Option<String> {
-    let health = node::health(&context.client, "/health/ready").await.ok()?;
+    let health = cluster::health(&context.client, "/health/ready").await.ok()?;
     let server = format!("an agent that uses the server {}", health.server?);
     // They name the changes that wait for a server.
     Some(std::iter::once(server).chain(health.warnings).collect::<Vec<_>>().join("; "))

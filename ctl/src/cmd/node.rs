@@ -1,13 +1,12 @@
 //! Information about one server: health, metrics, agent, status, OpenAPI.
 
-use super::leaderless;
 use crate::{
-    client::{ApiRequest, Client, says_leaderless},
+    client::{ApiRequest, says_leaderless},
+    cluster::{health, leaderless},
     context::Context,
     exit::Exit,
     output,
 };
-use hyper::StatusCode;
 use konsul_api::{agent::AgentSelf, health};
 use serde::Serialize;
 
@@ -76,11 +75,6 @@ pub(crate) async fn run_health(args: &Health, context: &Context) -> anyhow::Resu
     }
     let is_leaderless = unwell.iter().flat_map(|health| &health.reasons).any(|reason| says_leaderless(reason));
     Ok(if is_leaderless { leaderless::end(context).await } else { Exit::Failed })
-}
-
-/// Returns the health. Status 503 is a valid answer here, not an error.
-pub(crate) async fn health(client: &Client, path: &str) -> anyhow::Result<health::Health> {
-    Ok(client.ask_or(&ApiRequest::get(path), StatusCode::SERVICE_UNAVAILABLE).await?.json().await?)
 }
 
 fn in_words(what: &str, health: &health::Health) -> String {

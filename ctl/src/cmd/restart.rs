@@ -3,9 +3,10 @@
 //! Packages call it before an upgrade restarts the service, and any script that restarts nodes one after the other may call it too. If two
 //! hosts ask at the same time, only one may restart.
 
-use super::{autopilot, leaderless, node};
+use super::autopilot;
 use crate::{
     client::{ApiRequest, ClientError},
+    cluster::{self, leaderless},
     context::Context,
     exit::Exit,
     output::yes_no,
@@ -123,7 +124,7 @@ async fn judged(args: &CanRestart, context: &Context) -> anyhow::Result<Verdict>
 /// Returns the verdict of a host with an agent; `None`: the node is a server. An agent answers only this request itself. It would forward
 /// the others to its server, which then acts for itself.
 async fn of_agent(context: &Context) -> Option<Verdict> {
-    node::health(&context.client, "/health/ready").await.ok()?.server?;
+    cluster::health(&context.client, "/health/ready").await.ok()?.server?;
     let reason = "this host is an agent, and the cluster continues without it".to_owned();
     Some(Verdict { can_restart: true, reason, ..Verdict::default() })
 }

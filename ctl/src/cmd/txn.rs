@@ -4,7 +4,9 @@ use crate::{
     client::{Answer, ApiRequest},
     context::Context,
     exit::Exit,
-    file, output,
+    file,
+    keys::display,
+    output,
 };
 use anyhow::bail;
 use hyper::StatusCode;
@@ -52,7 +54,7 @@ fn results(results: &[TxnResult]) -> String {
         return "done".to_owned();
     }
     let row = |TxnResult { kv }: &TxnResult| {
-        output::row(&[&text::shown_name(kv.name()), &kv.modify_index, &kv.flags, &super::kv::shown(&kv.value)])
+        output::row(&[&text::shown_name(kv.name()), &kv.modify_index, &kv.flags, &display::shown(&kv.value)])
     };
     output::table(&["KEY", "INDEX", "FLAGS", "VALUE"], results.iter().map(row))
 }

@@ -8,6 +8,7 @@ mod refusals;
 mod token;
 
 use crate::{
+    acl::{ANONYMOUS, ANONYMOUS_POLICY},
     client::{ApiRequest, Client},
     context::Context,
     exit::{Exit, usage},
@@ -18,11 +19,8 @@ use hyper::header::HeaderValue;
 use konsul_api::acl::{Administration as Who, Authorization, Bootstrapped, Link, Mode, ModeAnswer, ModeRequest, Token};
 use serde_json::json;
 
-/// The policy that `enable` assigns to clients without a token.
-const ANONYMOUS_POLICY: &str = "anonymous-discovery";
 /// DNS, HAProxy and Prometheus send no token.
 const ANONYMOUS_RULES: &str = "node_prefix \"\" { policy = \"read\" }\nservice_prefix \"\" { policy = \"read\" }\n";
-pub(crate) const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
 
 /// `konsulctl acl …`.
 #[derive(Debug, clap::Subcommand)]

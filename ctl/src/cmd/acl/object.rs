@@ -1,15 +1,14 @@
 //! Policies, roles, auth methods and binding rules, in the form of Consul's API.
 
 use crate::{
-    client::{ApiRequest, Client},
+    acl::{Kind, METHOD, ROLE, RULE},
+    client::ApiRequest,
     context::Context,
     exit::{Exit, usage},
     file,
     json::text,
     output::{self, Cell},
-    path::Path,
 };
-use anyhow::bail;
 use serde_json::Value;
 
 /// `konsulctl acl role …`.
@@ -90,52 +89,6 @@ pub(crate) struct Named {
     pub(super) name: String,
 }
 
-/// The properties of a kind of object.
-pub(super) struct Kind {
-    pub(super) word: &'static str,
-    /// The path of the list.
-    pub(super) list: &'static str,
-    /// The path of a single object.
-    pub(super) one: &'static str,
-    /// The member that identifies an object in paths. If it is the id, objects also have a name.
-    pub(super) key: &'static str,
-    pub(super) columns: &'static [(&'static str, &'static str)],
-}
-
-pub(super) const POLICY: Kind = Kind {
-    word: "policy",
-    list: "/v1/acl/policies",
-    one: "/v1/acl/policy",
-    key: "ID",
-    columns: &[("NAME", "Name"), ("ID", "ID"), ("DESCRIPTION", "Description")],
-};
-
-pub(super) const ROLE: Kind =
-    Kind { word: "role", list: "/v1/acl/roles", one: "/v1/acl/role", key: "ID", columns: POLICY.columns };
-
-pub(super) const METHOD: Kind = Kind {
-    word: "method",
-    list: "/v1/acl/auth-methods",
-    one: "/v1/acl/auth-method",
-    key: "Name",
-    columns: &[("NAME", "Name"), ("TYPE", "Type"), ("DESCRIPTION", "Description")],
-};
-
-pub(super) const RULE: Kind = Kind {
-    word: "rule",
-    list: "/v1/acl/binding-rules",
-    one: "/v1/acl/binding-rule",
-    key: "ID",
-    columns: &[
-        ("ID", "ID"),
-        ("METHOD", "AuthMethod"),
-        ("FOR", "Selector"),
-        ("BECOMES", "BindType"),
-        ("NAME", "BindName"),
-        ("DESCRIPTION", "Description"),
-    ],
-};
-
 pub(super) async fn roles(roles: Roles, context: &Context) -> anyhow::Result<Exit> {
     match roles {
         Roles::Write(args) => ROLE.write_file(&args, context).await,
@@ -164,37 +117,6 @@ pub(super) async fn rules(rules: Rules, context: &Context) -> anyhow::Result<Exi
 }
 
 impl Kind {
-    pub(super) fn path(&self, object: &Value) -> Path {
-        Path::new(&format!("{}/{}", self.one, text(object, self.key)))
-    }
-
-    /// Returns all objects, without their long members.
-    pub(super) async fn all(&self, client: &Client) -> anyhow::Result<Vec<Value>> {
-        Ok(client.get(self.list).await?)
-    }
-
-    /// Returns the object that has one of these names or ids, without its long members.
-    pub(super) async fn listed(&self, names: &[&str], context: &Context) -> anyhow::Result<Option<Value>> {
-        let is_named = |object: &Value| {
-            let own = [self.key, "Name"].map(|member| text(object, member));
-            own.iter().any(|name| !name.is_empty() && names.contains(name))
-        };
-        Ok(self.all(&context.client).await?.into_iter().find(is_named))
-    }
-
-    pub(super) async fn found(&self, name: &str, context: &Context) -> anyhow::Result<Value> {
-        let Some(listed) = self.listed(&[name], context).await? else {
-            bail!("there is no {} {name:?}; see `konsulctl acl {} list`", self.word, self.word);
-        };
-        Ok(context.client.get(self.path(&listed)).await?)
-    }
-
-    /// Returns the request that creates the object, or replaces the one with its name or id.
-    pub(super) async fn request(&self, wanted: &Value, context: &Context) -> anyhow::Result<ApiRequest> {
-        let known = self.listed(&["Name", "ID"].map(|member| text(wanted, member)), context).await?;
-        ApiRequest::put(known.map_or_else(|| Path::new(self.one), |known| self.path(&known))).json(wanted)
-    }
-
     pub(super) async fn write(&self, wanted: &Value, context: &Context) -> anyhow::Result<Exit> {
         let written = |written: &Value| format!("written: {}", text(written, self.columns[0].1));
         context.show(&self.request(wanted, context).await?, written).await

@@ -1,7 +1,8 @@
 //! `konsulctl acl policy`: named sets of rules.
 
-use super::object::{Named, POLICY};
+use super::object::Named;
 use crate::{
+    acl::POLICY,
     client::{ApiRequest, Client},
     context::Context,
     exit::Exit,

@@ -1,8 +1,9 @@
 //! `konsulctl acl refusals`: lists the rights that clients lacked, or prints rules that would grant them.
 
 use crate::{
+    acl::ANONYMOUS,
     client::ApiRequest,
-    cmd::silent_agents,
+    cluster::silent_agents,
     context::Context,
     duration::now_ms,
     exit::{Exit, Stopped},
@@ -10,8 +11,10 @@ use crate::{
 };
 use konsul_api::{acl::Refusal, headers};
 use serde_json::json;
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+};
 
 /// `konsulctl acl refusals`.
 #[derive(Debug, clap::Args)]
@@ -94,7 +97,7 @@ fn table(refusals: &[Refusal], nothing: &str) -> String {
 fn client(refusal: &Refusal) -> String {
     let token = match refusal.accessor.as_str() {
         "" => "unknown token",
-        super::ANONYMOUS => "no token",
+        ANONYMOUS => "no token",
         accessor => accessor,
     };
     if refusal.from.is_empty() { token.to_owned() } else { format!("{token} at {}", refusal.from) }
@@ -136,7 +139,7 @@ mod tests {
     #[test]
     fn refusals_become_the_rules_that_would_allow_them() {
         let refusal = |resource: &str, name: &str, prefix, access: &str| Refusal {
-            accessor: super::super::ANONYMOUS.to_owned(),
+            accessor: ANONYMOUS.to_owned(),
             from: "10.0.0.7".to_owned(),
             missing: String::new(),
             resource: resource.to_owned(),

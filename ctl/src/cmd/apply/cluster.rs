@@ -7,8 +7,8 @@ use super::{
 };
 use crate::{
     client::{ApiRequest, ClientError},
-    cmd::kv::{WRITTEN_MAX, Write, batches, send},
     context::Context,
+    keys::writes::{WRITTEN_MAX, Write, batches, send},
     path::Path,
 };
 use anyhow::bail;

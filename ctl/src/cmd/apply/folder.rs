@@ -3,7 +3,7 @@
 //! `kv/app/color` is the key `app/color`. Keys that cannot be the name of a file, or have flags, are lines in `kv/more.ndjson`.
 
 use super::scope::{MANIFEST, Scope, read_manifest};
-use crate::{cmd::kv::Entry, exit::usage, file, output::counted};
+use crate::{exit::usage, file, keys::entries::Entry, output::counted};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use konsul_api::{number::to_u64, text};
 use std::{

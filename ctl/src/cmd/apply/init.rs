@@ -5,7 +5,7 @@ use super::{
     plan::is_of_programs,
     scope::{EMPTY_MANIFEST, MANIFEST, Scope, extended, read_manifest},
 };
-use crate::{cmd::kv::Entry, context::Context, exit::Exit, file, output::counted, path::Path as ApiPath};
+use crate::{context::Context, exit::Exit, file, keys::entries::Entry, output::counted, path::Path as ApiPath};
 use anyhow::{Context as _, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use konsul_api::{kv::KvEntry, number::to_u64};

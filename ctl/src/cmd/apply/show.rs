@@ -6,9 +6,9 @@ use super::{
     plan::Step,
 };
 use crate::{
-    cmd::kv::{time, writer},
     context::Context,
     difference::{difference, visible},
+    keys::display::{time, writer},
 };
 use konsul_api::{
     history::{ChangeKind, KeyChange},

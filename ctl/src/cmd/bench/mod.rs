@@ -13,9 +13,9 @@ mod watchers;
 mod wire;
 mod work;
 
-use super::leaderless;
 use crate::{
     client::{ApiRequest, ClientError},
+    cluster::leaderless,
     context::Context,
     duration,
     exit::Exit,

@@ -7,6 +7,9 @@ pub(crate) mod nodes;
 pub(crate) mod registration;
 pub(crate) mod services;
 
+pub(super) use checks::State;
+pub(super) use services::instances;
+
 use crate::{
     context::Context,
     exit::Exit,

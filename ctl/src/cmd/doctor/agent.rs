@@ -1,7 +1,7 @@
 //! Asks which kind of node answers, and whether a host without a server reaches one.
 
 use super::finding::{Finding, ok, problem, warning};
-use crate::{client::ClientError, cmd::node::health, context::Context};
+use crate::{client::ClientError, cluster::health, context::Context};
 
 const CHECK: &str = "server";
 /// The key that an agent names in its warning about another name of the datacenter.

@@ -1,20 +1,26 @@
 //! Checks the cluster: which nodes answer, how many may fail, whether all run the same version, whether their clocks agree, and how long
 //! the certificates are valid.
 
-use super::finding::{AS_ROOT, Finding, ON_AGENT, ok, problem, unknown, warning};
-use super::settings::{Settings, installed_version};
+use super::{
+    finding::{AS_ROOT, Finding, ON_AGENT, ok, problem, unknown, warning},
+    settings::{Settings, installed_version},
+};
 use crate::{
     client::{ApiRequest, Client, ClientError},
-    cmd::leaderless,
+    cluster::leaderless,
     context::Context,
     server,
 };
-use konsul_api::cluster::{ClusterStatus, Role};
-use konsul_api::upgrade::{UpgradeMember, UpgradeStatus};
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use konsul_api::{
+    cluster::{ClusterStatus, Role},
+    upgrade::{UpgradeMember, UpgradeStatus},
+};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    process::Command,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 use x509_parser::pem::Pem;
 
 /// A larger difference is a wrong clock: the header has whole seconds, and the answer takes time.

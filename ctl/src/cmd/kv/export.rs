@@ -1,9 +1,7 @@
 //! `konsulctl kv export`: writes every entry as it arrives.
 
 use super::{
-    Consistency,
-    entries::{Entry, Objects},
-    found,
+    Consistency, found,
     key::{Key, note_if_unusual},
 };
 use crate::{
@@ -11,6 +9,7 @@ use crate::{
     context::Context,
     exit::Exit,
     file::{Destination, Stream, WholeFile},
+    keys::entries::{Entry, Objects},
     output::Output,
     path::Path,
 };

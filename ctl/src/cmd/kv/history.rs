@@ -1,17 +1,18 @@
 //! `konsulctl kv history`: prints who changed keys, and the values that they had before.
 
-use super::{key::Key, shown};
+use super::key::Key;
 use crate::{
     context::Context,
     duration::now_ms,
     exit::Exit,
+    keys::display::{shown, time, writer},
     output::{self, Word},
     path::Path,
 };
 use konsul_api::{
-    history::{History, KeyChange, Writer, WriterKind},
+    history::{History, KeyChange},
     text,
-    time::{millis, rfc3339},
+    time::millis,
 };
 use std::time::Duration;
 
@@ -87,21 +88,4 @@ pub(super) async fn of_key(key: &Key, context: &Context) -> anyhow::Result<Histo
 fn table(changes: &[KeyChange], last: &str, cell: impl Fn(&KeyChange) -> String) -> String {
     let row = |c: &KeyChange| output::row(&[&time(c.time), &c.index, &writer(&c.writer), &Word(c.kind), &cell(c)]);
     output::table(&["TIME", "INDEX", "BY", "CHANGE", last], changes.iter().map(row))
-}
-
-pub(crate) fn time(ms: Option<u64>) -> String {
-    ms.map_or_else(|| "unknown".to_owned(), rfc3339)
-}
-
-/// Describes the client that made a change, in the words of the web page. Its name may come from any client, so it is escaped.
-pub(crate) fn writer(writer: &Writer) -> String {
-    let name = text::shown_name(writer.name.as_bytes());
-    match writer.kind {
-        WriterKind::Token if name.is_empty() => format!("token {}", writer.id),
-        WriterKind::User if name.is_empty() => format!("user {}", writer.id),
-        WriterKind::Token | WriterKind::User => name,
-        WriterKind::Node => format!("no token, through {name}"),
-        WriterKind::Restore => "a restore".to_owned(),
-        WriterKind::Unknown => "unknown".to_owned(),
-    }
 }

@@ -3,16 +3,16 @@
 //! Batches are confirmed in the order of the file, so the confirmed entries have no gaps.  Two batches with the same key are never sent at
 //! the same time: the later line wins, as in the file.
 
-use super::{
-    entries::{Entry, Objects},
-    progress_file::ProgressFile,
-    writes::{Reply, Write, batches, request},
-};
+use super::progress_file::ProgressFile;
 use crate::{
     context::Context,
     exit::{Exit, usage},
     file::shown,
     interrupt,
+    keys::{
+        entries::{Entry, Objects},
+        writes::{Reply, Write, batches, request},
+    },
 };
 use anyhow::{Context as _, ensure};
 use futures_util::{FutureExt as _, StreamExt as _, future::LocalBoxFuture, stream::FuturesOrdered};

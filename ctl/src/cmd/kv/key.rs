@@ -3,11 +3,7 @@
 use crate::{context::Context, exit::usage, path};
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use konsul_api::text;
-use std::{
-    fmt,
-    io::{self, IsTerminal as _},
-    os::unix::ffi::OsStringExt as _,
-};
+use std::{fmt, os::unix::ffi::OsStringExt as _};
 
 /// A key or a prefix: any bytes, because a key need not be text.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -54,11 +50,6 @@ impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&text::shown_name(&self.0))
     }
-}
-
-/// Returns bytes for stdout: exact for a program, escaped for a terminal.
-pub(crate) fn for_reader(bytes: &[u8], escaped: fn(&[u8]) -> String) -> Vec<u8> {
-    if io::stdout().is_terminal() { escaped(bytes).into_bytes() } else { bytes.to_vec() }
 }
 
 /// Prints a note about an empty result if clients of Consul could not name this prefix.

@@ -4,12 +4,18 @@
 //! such keys, so the entries are read if a list has replacement characters.
 
 use super::{
-    Consistency,
-    entries::{Entry, Objects},
-    found,
-    key::{Key, for_reader, note_if_unusual},
+    Consistency, found,
+    key::{Key, note_if_unusual},
 };
-use crate::{context::Context, exit::Exit, path::Path};
+use crate::{
+    context::Context,
+    exit::Exit,
+    keys::{
+        display::for_reader,
+        entries::{Entry, Objects},
+    },
+    path::Path,
+};
 use anyhow::Context as _;
 use konsul_api::text;
 use std::collections::BTreeSet;

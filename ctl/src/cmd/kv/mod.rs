@@ -1,6 +1,5 @@
 //! `konsulctl kv`: reads and writes keys.
 
-mod entries;
 mod export;
 mod forget;
 mod history;
@@ -11,28 +10,25 @@ mod progress_file;
 mod undo;
 mod undoable;
 mod watch;
-mod writes;
 
 use crate::{
     client::{Answer, ApiRequest},
     context::Context,
     exit::{Exit, usage},
-    file, output,
+    file,
+    keys::display::{for_reader, shown},
+    output,
     path::Path,
 };
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
-pub(crate) use entries::Entry;
-pub(crate) use history::{time, writer};
 use hyper::StatusCode;
-pub(crate) use key::for_reader;
 use key::{Key, note_if_unusual};
 use konsul_api::{kv::KvEntry, number::to_u64, text};
 use list::Wanted;
 use serde::de::IgnoredAny;
 use std::io::{self, IsTerminal as _};
 use undoable::{Kind, Sent};
-pub(crate) use writes::{WRITTEN_MAX, Write, batches, send};
 
 /// `konsulctl kv …`.
 #[derive(Debug, clap::Subcommand)]
@@ -401,9 +397,4 @@ fn detailed(entry: &KvEntry) -> String {
     pairs.push(("Bytes", entry.value.len().to_string()));
     pairs.push(("Value", text::shown_text(&entry.value)));
     output::fields(&pairs)
-}
-
-/// Returns a value on one line of a table.
-pub(crate) fn shown(value: &[u8]) -> String {
-    std::str::from_utf8(value).map_or_else(|_| format!("({} bytes, not text)", value.len()), output::shortened)
 }

@@ -4,11 +4,21 @@
 
 use super::{
     entry,
-    history::{no_change, of_key, time, writer},
+    history::{no_change, of_key},
     key::Key,
-    writes::{WRITTEN_MAX, Write, batches, send},
 };
-use crate::{context::Context, difference::difference, exit::Exit, output::counted, path::Path, prompt};
+use crate::{
+    context::Context,
+    difference::difference,
+    exit::Exit,
+    keys::{
+        display::{time, writer},
+        writes::{WRITTEN_MAX, Write, batches, send},
+    },
+    output::counted,
+    path::Path,
+    prompt,
+};
 use anyhow::{Context as _, bail};
 use konsul_api::{
     audit::AuditRow,

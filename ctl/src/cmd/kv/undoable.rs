@@ -4,14 +4,13 @@ use super::{forget::history, key::Key};
 use crate::{
     client::{ApiRequest, ClientError},
     context::Context,
+    keys::writes::reason,
     path::Path,
     prompt,
 };
 use anyhow::bail;
 use hyper::StatusCode;
 
-/// The words of a server before the reason why the history cannot keep the old values.
-const REFUSED: &str = "could not be undone: ";
 /// The words of a server whose cluster version has no history yet.
 const NO_HISTORY: &str = "and this needs version";
 
@@ -67,10 +66,4 @@ fn refusal(error: &ClientError) -> Option<&str> {
     let ClientError::Status { status: StatusCode::CONFLICT, text, .. } = error else { return None };
     reason(text)
         .or_else(|| text.contains(NO_HISTORY).then_some("the history of keys begins with the next cluster version"))
-}
-
-/// Returns the reason in a server's message that a change could not be undone.
-pub(super) fn reason(text: &str) -> Option<&str> {
-    let (_, why) = text.split_once(REFUSED)?;
-    why.split("; ").next()
 }

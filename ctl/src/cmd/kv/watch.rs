@@ -5,8 +5,7 @@
 
 use super::{
     Consistency,
-    key::{Key, for_reader, note_if_unusual},
-    shown,
+    key::{Key, note_if_unusual},
 };
 use crate::{
     client::is_transient,
@@ -14,6 +13,7 @@ use crate::{
     exit::Exit,
     feed::{self, PAUSE_MIN, WAIT, decoded},
     interrupt,
+    keys::display::{for_reader, shown},
     output::Word,
     path::Path,
 };

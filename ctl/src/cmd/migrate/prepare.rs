@@ -18,13 +18,13 @@ use crate::{
     client::{ApiRequest, Client},
     cmd::{
         acl::import::{DnsTokens, Mirror},
-        cluster::read_token,
         transfer::may_hide_entries,
     },
     context::Context,
     exit::{Exit, unmet, usage},
     file,
     json::text,
+    prompt::read_token,
 };
 use anyhow::Context as _;
 use hyper::header::HeaderValue;

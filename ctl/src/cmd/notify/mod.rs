@@ -16,7 +16,7 @@ mod test_socket;
 
 use crate::{
     backup_conf::{Access, BackupConf, FILE, NOTIFY_TO},
-    cmd::host_settings,
+    cluster::host_settings,
     context::Context,
     duration::now_ms,
     exit::{Exit, unmet},

@@ -1,12 +1,10 @@
 //! The data of the node on this host, which the daemon's program reads.
 
 use crate::{
-    cmd::{
-        precondition,
-        snapshot::{Konsuld, answer},
-    },
+    cmd::snapshot::{Konsuld, answer},
     exit::is_unmet,
     file::text_file,
+    precondition,
 };
 use anyhow::Context as _;
 use konsul_api::{

@@ -4,7 +4,7 @@ use super::{
     node::Node,
     service::{Service, check_needed},
 };
-use crate::{cmd::cluster::read_token, context::Context, exit::Exit, output::counted};
+use crate::{context::Context, exit::Exit, output::counted, prompt::read_token};
 use konsul_api::{recover::DiscardedWrites, token::Token};
 use std::path::PathBuf;
 

@@ -1,7 +1,7 @@
 //! The service of the node on this host. It has to stop while a command changes its data.
 
 use crate::{
-    cmd::node::health,
+    cluster::health,
     context::Context,
     exit::{Exit, Stopped, unmet},
     interrupt::Stop,

@@ -11,9 +11,9 @@ use super::{
 use crate::{
     backup_conf::{BACKUP_OPTIONS, BackupConf},
     checksum::short_hash,
-    cmd::precondition,
     exit::{Exit, Stopped, unmet},
     file::Scratch,
+    precondition,
 };
 use anyhow::{Context as _, bail};
 use konsul_api::text;

@@ -9,9 +9,9 @@ use super::{
 };
 use crate::{
     backup_conf::{BackupConf, FILE},
-    cmd::precondition,
     context::Context,
     exit::{Exit, unmet, usage},
+    precondition,
 };
 use anyhow::{Context as _, anyhow};
 use serde_json::json;

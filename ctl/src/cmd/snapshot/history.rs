@@ -8,10 +8,10 @@ use super::{
     when,
 };
 use crate::{
-    cmd::{kv, precondition},
     context::Context,
     exit::{Exit, unmet, usage},
-    output,
+    keys::{display, entries::Entry, writes},
+    output, precondition,
 };
 use anyhow::bail;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -99,7 +99,7 @@ impl Then {
         let mut then = Self { keys: Keys::new(), ephemeral: BTreeSet::new(), cluster_id };
         for entry in entries {
             let is_ephemeral = entry["ephemeral"] == true;
-            let entry = kv::Entry::deserialize(&entry)?;
+            let entry = Entry::deserialize(&entry)?;
             let key = entry.name()?.into_owned();
             if is_ephemeral {
                 then.ephemeral.insert(key.clone());
@@ -149,8 +149,11 @@ pub(super) async fn get(args: &Get, context: &Context) -> anyhow::Result<Exit> {
     }
     if let (1, Some((value, _)), false) = (found.len(), found.values().next(), context.output.is_json()) {
         let value = STANDARD.decode(value)?;
-        let printed =
-            if args.raw { context.output.raw(&value) } else { context.output.line(kv::for_reader(&value, shown_text)) };
+        let printed = if args.raw {
+            context.output.raw(&value)
+        } else {
+            context.output.line(display::for_reader(&value, shown_text))
+        };
         return printed.map(|()| Exit::Done);
     }
     if args.raw {
@@ -158,7 +161,7 @@ pub(super) async fn get(args: &Get, context: &Context) -> anyhow::Result<Exit> {
     }
     let by_name: BTreeMap<String, &(String, u64)> = found.iter().map(|(key, entry)| (shown(key), entry)).collect();
     context.output.result(&by_name, || {
-        let value = |value: &str| kv::shown(&STANDARD.decode(value).unwrap_or_default());
+        let value = |value: &str| display::shown(&STANDARD.decode(value).unwrap_or_default());
         output::table(&["KEY", "VALUE"], by_name.iter().map(|(key, (text, _))| output::row(&[key, &value(text)])))
     })
 }
@@ -182,10 +185,10 @@ async fn write_back(found: &Keys, omitted: u64, context: &Context) -> anyhow::Re
         bail!("nothing was restored{left_out}");
     }
     let write = |(key, (value, flags)): (&Vec<u8>, &(String, u64))| {
-        Ok(kv::Write { key: key.clone(), value: Some((STANDARD.decode(value)?, *flags)), index: None })
+        Ok(writes::Write { key: key.clone(), value: Some((STANDARD.decode(value)?, *flags)), index: None })
     };
-    for batch in kv::batches(found.iter().map(write), kv::WRITTEN_MAX) {
-        kv::send(batch?, false, context).await?;
+    for batch in writes::batches(found.iter().map(write), writes::WRITTEN_MAX) {
+        writes::send(batch?, false, context).await?;
     }
     let names: Vec<String> = found.keys().map(|key| shown(key)).collect();
     context.output.result(&names, || format!("restored: {} keys{left_out}", names.len()))

@@ -4,7 +4,7 @@ use super::settings;
 use crate::{
     backup_conf::{Access, BackupConf},
     client::ApiRequest,
-    cmd::host_settings::{self, BACKUP},
+    cluster::host_settings::{self, BACKUP},
     context::Context,
     duration::now_ms,
     exit::Exit,

@@ -12,10 +12,12 @@ use super::{
     scheduled_node::Outcome,
 };
 use crate::{
-    cmd::{compare, precondition, silent_agents},
+    cluster::silent_agents,
+    cmd::compare,
     context::Context,
     duration::now_ms,
     exit::{Exit, Stopped, unmet},
+    precondition,
 };
 use anyhow::anyhow;
 

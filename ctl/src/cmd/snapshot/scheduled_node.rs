@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     backup_conf::BackupConf,
-    cmd::host_settings,
+    cluster::host_settings,
     context::Context,
     exit::{Exit, Stopped},
 };

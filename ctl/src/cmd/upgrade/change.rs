@@ -6,9 +6,9 @@ use super::{
 };
 use crate::{
     checksum::Checksum,
-    cmd::precondition,
     exit::{unmet, usage},
     output::Output,
+    precondition,
 };
 use anyhow::Context as _;
 use std::{

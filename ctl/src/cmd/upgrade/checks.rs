@@ -5,7 +5,7 @@ use super::{
     hosts::{self, Hosts},
     nodes::{Node, Nodes},
 };
-use crate::{cmd::precondition, duration::now_ms, exit::unmet};
+use crate::{duration::now_ms, exit::unmet, precondition};
 use anyhow::Context as _;
 use konsul_api::{
     archive::BackupStatus,

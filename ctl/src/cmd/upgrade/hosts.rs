@@ -1,6 +1,6 @@
 //! Runs commands as root on the hosts of nodes, over SSH.
 
-use crate::{cmd::precondition, exit::unmet, shell::quoted};
+use crate::{exit::unmet, precondition, shell::quoted};
 use anyhow::Context as _;
 use std::{
     ffi::OsString,

@@ -35,7 +35,7 @@ impl ProgressFile {
             return Err(unmet(format!("cannot create the directory of {shown}; use another file with --state")));
         }
         if rustix::fs::access(dir, rustix::fs::Access::WRITE_OK).is_err() {
-            let user = crate::cmd::precondition::user();
+            let user = crate::precondition::user();
             return Err(unmet(format!("{shown} cannot be written by {user}; use another file with --state")));
         }
         // The cluster is included, because a node of the same name in another cluster is another node.

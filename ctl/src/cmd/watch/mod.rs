@@ -5,9 +5,9 @@
 
 mod handler;
 
+use super::discovery;
 use crate::{
     child::Ended,
-    cmd::discovery::{checks, services},
     context::Context,
     duration,
     exit::Exit,
@@ -87,7 +87,7 @@ enum What {
     Checks {
         /// Only checks in this state
         #[arg(long, value_name = "STATE", default_value = "any")]
-        state: checks::State,
+        state: discovery::State,
         #[command(flatten)]
         runs: Runs,
     },
@@ -119,7 +119,7 @@ impl What {
             What::Key { key, runs } => (Path::kv(key), one_entry, runs),
             What::Prefix { prefix, runs } => (Path::kv(prefix).flag("recurse", true), list, runs),
             What::Service { name, passing, tag, runs } => {
-                (services::instances(name, *passing, tag.as_deref()), list, runs)
+                (discovery::instances(name, *passing, tag.as_deref()), list, runs)
             }
             What::Services(runs) => (Path::new("/v1/catalog/services"), list, runs),
             What::Nodes(runs) => (Path::new("/v1/catalog/nodes"), list, runs),

@@ -2,7 +2,7 @@
 
 use super::inventory::Inventory;
 use crate::{
-    cmd::acl::ANONYMOUS,
+    acl::ANONYMOUS,
     hcl::{self, scalar},
     json::{elements, text},
 };

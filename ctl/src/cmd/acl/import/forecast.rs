@@ -6,11 +6,9 @@ use super::{
     surplus::READ_ONLY_POLICY,
 };
 use crate::{
+    acl::ANONYMOUS,
     client::{Client, ClientError},
-    cmd::{
-        acl::ANONYMOUS,
-        transfer::{Forecast, Item},
-    },
+    cmd::transfer::{Forecast, Item},
     duration::now_ms,
     hcl,
     json::{elements, text},

@@ -5,14 +5,9 @@ use super::{
     templates::{self, Templates},
 };
 use crate::{
+    acl::{ANONYMOUS, Kind, METHOD, POLICY, ROLE, RULE},
     client::{ApiRequest, Client},
-    cmd::{
-        acl::{
-            ANONYMOUS,
-            object::{Kind, METHOD, POLICY, ROLE, RULE},
-        },
-        transfer::Datacenters,
-    },
+    cmd::transfer::Datacenters,
     exit::unmet,
     json::{elements, text},
 };

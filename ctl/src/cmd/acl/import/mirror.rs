@@ -9,11 +9,9 @@ use super::{
     write_back,
 };
 use crate::{
+    acl::{ANONYMOUS, Kind},
     client::{ApiRequest, Client},
-    cmd::{
-        acl::{ANONYMOUS, object::Kind},
-        transfer::{self, Item, Report},
-    },
+    cmd::transfer::{self, Item, Report},
     context::Context,
     duration::now_ms,
     exit::unmet,

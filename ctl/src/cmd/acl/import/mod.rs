@@ -1,7 +1,7 @@
 //! `konsulctl acl import`: copies policies, roles and tokens of a Consul cluster, so that clients keep their tokens.
 
 mod dns;
-mod forecast;
+pub(crate) mod forecast;
 mod inventory;
 mod mesh_rules;
 mod mirror;

@@ -7,10 +7,8 @@ use super::{
     templates::{LINK_FIELDS, TEMPLATED},
 };
 use crate::{
-    cmd::{
-        acl::{ANONYMOUS, ANONYMOUS_POLICY},
-        transfer::{Item, MANAGEMENT_POLICY, Verdict},
-    },
+    acl::{ANONYMOUS, ANONYMOUS_POLICY},
+    cmd::transfer::{Item, MANAGEMENT_POLICY, Verdict},
     json::{elements, essence, only, text, unknown_fields},
 };
 use konsul_api::time::parse_rfc3339;

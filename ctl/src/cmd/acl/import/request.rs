@@ -5,8 +5,8 @@ use super::{
     plan::{Noun, Object},
 };
 use crate::{
+    acl::{METHOD, POLICY, ROLE, RULE},
     client::ApiRequest,
-    cmd::acl::object::{METHOD, POLICY, ROLE, RULE},
     context::Context,
 };
 

@@ -5,13 +5,8 @@ use super::{
     plan::{Noun, item_name, rule_meaning},
 };
 use crate::{
-    cmd::{
-        acl::{
-            ANONYMOUS,
-            object::{Kind, METHOD, POLICY, ROLE, RULE},
-        },
-        transfer::MANAGEMENT_POLICY,
-    },
+    acl::{ANONYMOUS, Kind, METHOD, POLICY, ROLE, RULE},
+    cmd::transfer::MANAGEMENT_POLICY,
     json::text,
 };
 use serde_json::Value;

@@ -5,7 +5,7 @@
 //! changes it.
 
 mod changes;
-mod forecast;
+pub(crate) mod forecast;
 mod host;
 mod inventory;
 pub(crate) mod mirror;

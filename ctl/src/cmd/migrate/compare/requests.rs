@@ -7,8 +7,9 @@ use super::{
     tokens::{Caller, Lists, OTHER_NAME, Permission},
 };
 use crate::{
+    acl::ANONYMOUS,
     client::Client,
-    cmd::acl::{ANONYMOUS, import::default_token},
+    cmd::acl::import::default_token,
     json::text,
     path::{Path, cleaned},
 };

@@ -1,6 +1,6 @@
 //! Copies the data of one cluster to the other, on the server that coordinates an attempt.
 
-mod dns_tokens;
+pub(super) mod dns_tokens;
 mod keys;
 mod scope;
 mod to_consul;

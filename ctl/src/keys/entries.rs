@@ -65,19 +65,19 @@ impl<'a> Entry<'a> {
     }
 
     /// Returns the key, if it is text.
-    pub(super) fn text(&self) -> Option<&str> {
+    pub(crate) fn text(&self) -> Option<&str> {
         if self.key_base64.is_some() { None } else { self.key.as_deref() }
     }
 
     /// Keeps only one of the two names: a program that does not know `key_base64` must not use the inexact name as the key.
-    pub(super) fn exact(self) -> Self {
+    pub(crate) fn exact(self) -> Self {
         Self { key: self.key.filter(|_| self.key_base64.is_none()), ..self }
     }
 }
 
 /// The reason why the bytes are not a sequence of objects.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum SequenceError {
+pub(crate) enum SequenceError {
     #[error("entry {entry}: expected an object, found {found:?}")]
     Stray { entry: u64, found: char },
     #[error("read entry {entry}")]
@@ -105,7 +105,7 @@ enum Shape {
 
 /// Reads JSON objects from a stream of bytes.
 #[derive(Debug, Default)]
-pub(super) struct Objects {
+pub(crate) struct Objects {
     buffer: Vec<u8>,
     /// The position after the last object.
     at: usize,
@@ -118,18 +118,18 @@ pub(super) struct Objects {
 
 impl Objects {
     /// Returns the number of objects found so far.
-    pub(super) fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.count
     }
 
-    pub(super) fn push(&mut self, bytes: &[u8]) {
+    pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.buffer.drain(..self.at);
         self.at = 0;
         self.buffer.extend_from_slice(bytes);
     }
 
     /// Returns the next object, or `None` if more bytes are needed.
-    pub(super) fn next<'b, T: Deserialize<'b>>(&'b mut self) -> Result<Option<T>, SequenceError> {
+    pub(crate) fn next<'b, T: Deserialize<'b>>(&'b mut self) -> Result<Option<T>, SequenceError> {
         self.skip_separators()?;
         // A large value arrives in many pieces, and parsing it again after each of them would take long.
         let left = self.buffer.len() - self.at;
@@ -153,7 +153,7 @@ impl Objects {
     }
 
     /// Returns an error if the sequence is incomplete.
-    pub(super) fn end(&self) -> Result<(), SequenceError> {
+    pub(crate) fn end(&self) -> Result<(), SequenceError> {
         if self.at < self.buffer.len() {
             return Err(SequenceError::Cut { entry: self.count + 1 });
         }

@@ -1,6 +1,5 @@
 //! Writes many keys with few requests. A write can depend on the last change of its key.
 
-use super::undoable::reason;
 use crate::{client::ApiRequest, context::Context, path::Path};
 use anyhow::bail;
 use hyper::StatusCode;
@@ -14,6 +13,8 @@ const BYTES_MAX: usize = 360 * 1024;
 const WRITE_BYTES: usize = 64;
 /// Maximum number of deletions in one request, whose values `kv undo` puts back together.
 const DELETED_MAX: usize = 4096;
+/// The words of a server before the reason why the history cannot keep the old values.
+const REFUSED: &str = "could not be undone: ";
 
 /// A write or deletion of a key.
 pub(crate) struct Write {
@@ -30,7 +31,7 @@ impl Write {
     }
 
     /// Returns whether the key can be part of a batch. A batch is JSON, which holds only text.
-    pub(super) fn is_text(&self) -> bool {
+    pub(crate) fn is_text(&self) -> bool {
         std::str::from_utf8(&self.key).is_ok()
     }
 }
@@ -38,7 +39,7 @@ impl Write {
 /// The answer: whether the only key was written, the results of a batch, or the reason why the server refuses it.
 #[derive(Deserialize)]
 #[serde(untagged)]
-pub(super) enum Reply {
+pub(crate) enum Reply {
     One(bool),
     Made(BatchAnswer),
     Refused { error: String },
@@ -74,7 +75,7 @@ pub(crate) fn batches(
 
 impl Reply {
     /// Returns the number of writes that applied.
-    pub(super) fn written(self) -> anyhow::Result<usize> {
+    pub(crate) fn written(self) -> anyhow::Result<usize> {
         match self {
             Reply::One(is_written) => Ok(usize::from(is_written)),
             Reply::Made(answer) if answer.applied => Ok(answer.results.into_iter().filter(|written| *written).count()),
@@ -96,7 +97,7 @@ fn is_alone(batch: &[Write]) -> bool {
 }
 
 /// Returns the request for these writes. With `is_atomic`, it is all or none. Nothing is deleted that `kv undo` could not put back.
-pub(super) fn request(mut batch: Vec<Write>, is_atomic: bool) -> anyhow::Result<ApiRequest> {
+pub(crate) fn request(mut batch: Vec<Write>, is_atomic: bool) -> anyhow::Result<ApiRequest> {
     if is_alone(&batch) {
         let write = batch.remove(0);
         let path = Path::kv(&write.key).with_some("cas", write.index);
@@ -127,4 +128,10 @@ pub(crate) async fn send(batch: Vec<Write>, is_atomic: bool, context: &Context) 
     let valid = if is_alone(&batch) { StatusCode::OK } else { StatusCode::CONFLICT };
     let answer = context.client.ask_or(&request(batch, is_atomic)?, valid).await?;
     answer.json::<Reply>().await?.written()
+}
+
+/// Returns the reason in a server's message that a change could not be undone.
+pub(crate) fn reason(text: &str) -> Option<&str> {
+    let (_, why) = text.split_once(REFUSED)?;
+    why.split("; ").next()
 }

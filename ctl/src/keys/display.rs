@@ -1,0 +1,36 @@
+//! Values and their changes in text for users.
+
+use crate::output;
+use konsul_api::{
+    history::{Writer, WriterKind},
+    text,
+    time::rfc3339,
+};
+use std::io::{self, IsTerminal as _};
+
+/// Returns a value on one line of a table.
+pub(crate) fn shown(value: &[u8]) -> String {
+    std::str::from_utf8(value).map_or_else(|_| format!("({} bytes, not text)", value.len()), output::shortened)
+}
+
+/// Returns bytes for stdout: exact for a program, escaped for a terminal.
+pub(crate) fn for_reader(bytes: &[u8], escaped: fn(&[u8]) -> String) -> Vec<u8> {
+    if io::stdout().is_terminal() { escaped(bytes).into_bytes() } else { bytes.to_vec() }
+}
+
+pub(crate) fn time(ms: Option<u64>) -> String {
+    ms.map_or_else(|| "unknown".to_owned(), rfc3339)
+}
+
+/// Describes the client that made a change, in the words of the web page. Its name may come from any client, so it is escaped.
+pub(crate) fn writer(writer: &Writer) -> String {
+    let name = text::shown_name(writer.name.as_bytes());
+    match writer.kind {
+        WriterKind::Token if name.is_empty() => format!("token {}", writer.id),
+        WriterKind::User if name.is_empty() => format!("user {}", writer.id),
+        WriterKind::Token | WriterKind::User => name,
+        WriterKind::Node => format!("no token, through {name}"),
+        WriterKind::Restore => "a restore".to_owned(),
+        WriterKind::Unknown => "unknown".to_owned(),
+    }
+}
