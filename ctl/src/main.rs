@@ -22,6 +22,7 @@ mod file;
 mod global_options;
 mod hcl;
 mod hint;
+mod import;
 mod interrupt;
 mod journal;
 mod json;

@@ -26,7 +26,6 @@ pub(crate) mod sessions;
 pub(crate) mod snapshot;
 pub(crate) mod tls;
 pub(crate) mod token;
-pub(crate) mod transfer;
 pub(crate) mod txn;
 pub(crate) mod ui;
 pub(crate) mod upgrade;

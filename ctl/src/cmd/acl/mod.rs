@@ -1,6 +1,6 @@
 //! `konsulctl acl`: access control.
 
-pub(crate) mod import;
+mod import;
 mod login;
 mod object;
 mod policy;

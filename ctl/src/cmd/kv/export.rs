@@ -5,10 +5,10 @@ use super::{
     key::{Key, note_if_unusual},
 };
 use crate::{
-    cmd::transfer::may_hide_entries,
     context::Context,
     exit::Exit,
     file::{Destination, Stream, WholeFile},
+    import::transfer::may_hide_entries,
     keys::entries::{Entry, Objects},
     output::Output,
     path::Path,

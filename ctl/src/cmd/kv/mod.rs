@@ -6,7 +6,6 @@ mod history;
 mod import;
 mod key;
 mod list;
-mod progress_file;
 mod undo;
 mod undoable;
 mod watch;

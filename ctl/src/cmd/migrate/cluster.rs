@@ -7,7 +7,7 @@ use super::{
     record::{self, Progress, Record, Report, Reports, State},
     seam::{ClusterCopy, ClusterEffects, Target},
 };
-use crate::{cmd::acl::import::Mirror, context::Context};
+use crate::{context::Context, import::acl::Mirror};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::sleep;
 

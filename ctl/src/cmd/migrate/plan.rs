@@ -12,9 +12,9 @@ use super::{
 };
 use crate::{
     client::Client,
-    cmd::transfer,
     context::Context,
     exit::{Exit, is_unmet},
+    import::transfer,
     output::counted,
     server::{self, Server},
 };

@@ -16,13 +16,13 @@ use super::{
 use crate::{
     bearer,
     client::{ApiRequest, Client},
-    cmd::{
-        acl::import::{DnsTokens, Mirror},
-        transfer::may_hide_entries,
-    },
     context::Context,
     exit::{Exit, unmet, usage},
     file,
+    import::{
+        acl::{DnsTokens, Mirror},
+        transfer::may_hide_entries,
+    },
     json::text,
     prompt::read_token,
 };
@@ -340,7 +340,7 @@ async fn invitation(host: &Installation, konsul: &Client) -> anyhow::Result<Opti
     }
     let consul = host.consul(Target::Owner, Record::read(konsul).await?.state.token(konsul).await?);
     let joined = record::joined(konsul).await?;
-    if crate::cmd::discovery::import::mirror::members(&consul).await?.is_subset(&joined) {
+    if crate::import::discovery::mirror::members(&consul).await?.is_subset(&joined) {
         return Ok(None);
     }
     let servers = raft::servers(&consul).await?.iter().filter(|server| !joined.contains(&server.node)).count();

@@ -12,9 +12,9 @@ use super::{
 use crate::{
     bearer,
     client::{ApiRequest, Client},
-    cmd::discovery::import::mirror,
     context::Context,
     exit::{Exit, Stopped, unmet},
+    import::discovery::mirror,
 };
 use serde::Serialize;
 use serde_json::{Value, json};

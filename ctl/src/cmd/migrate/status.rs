@@ -7,9 +7,9 @@ use super::{
     seam::Target,
 };
 use crate::{
-    cmd::discovery::import::mirror,
     context::Context,
     exit::{Exit, unmet},
+    import::discovery::mirror,
     output,
 };
 use konsul_api::catalog::NodeOverview;

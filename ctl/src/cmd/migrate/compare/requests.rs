@@ -9,7 +9,7 @@ use super::{
 use crate::{
     acl::ANONYMOUS,
     client::Client,
-    cmd::acl::import::default_token,
+    import::acl::default_token,
     json::text,
     path::{Path, cleaned},
 };

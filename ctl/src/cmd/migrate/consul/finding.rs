@@ -1,8 +1,8 @@
 //! What the move does to one object, setting or behaviour of Consul.
 
-use crate::cmd::{
-    migrate::loss::{LossKind, Losses},
-    transfer::{self, Forecast},
+use crate::{
+    cmd::migrate::loss::{LossKind, Losses},
+    import::transfer::{self, Forecast},
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

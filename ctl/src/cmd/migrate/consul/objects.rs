@@ -6,12 +6,12 @@ use super::finding::{
 };
 use crate::{
     client::{ApiRequest, Client},
-    cmd::{
+    cmd::migrate::loss::LossKind,
+    exit::unmet,
+    import::{
         acl, discovery,
-        migrate::loss::LossKind,
         transfer::{Datacenters, Forecast, Item, may_hide_entries},
     },
-    exit::unmet,
     json::text,
     output::{counted, shortened},
     server::Server,
@@ -48,8 +48,8 @@ pub(crate) async fn forecast(source: &Client, address: &Server) -> anyhow::Resul
         let what = format!("session {} on {}", named(&session), text(&session, "Node"));
         items.push(ComesAlong.on(what, "with its id and its locks"));
     }
-    items.extend(of_import(LossKind::Catalog, discovery::import::forecast(source).await?));
-    items.extend(of_import(LossKind::Acl, acl::import::forecast(source).await?));
+    items.extend(of_import(LossKind::Catalog, discovery::forecast(source).await?));
+    items.extend(of_import(LossKind::Acl, acl::forecast(source).await?));
     items.extend(unsupported(source).await?);
     items.extend(differences(source).await?);
     Ok(items)
@@ -109,7 +109,7 @@ pub(crate) fn refused_key(key: &str) -> Option<Forecast> {
 
 /// Names the objects of features that Konsul does not have.
 pub(crate) async fn unsupported(source: &Client) -> anyhow::Result<Vec<Finding>> {
-    let mut items = of_import(LossKind::Mesh, discovery::import::mesh_services(source).await?);
+    let mut items = of_import(LossKind::Mesh, discovery::mesh_services(source).await?);
     for name in Datacenters::read(source).await?.others {
         items.push(StaysBehind(LossKind::Datacenters).on(format!("datacenter {name}"), "requests to and from it fail"));
     }

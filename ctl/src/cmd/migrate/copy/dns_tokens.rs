@@ -2,10 +2,8 @@
 
 use crate::{
     client::Client,
-    cmd::{
-        acl::import::DnsTokens,
-        migrate::record::{Reports, proof_of_token},
-    },
+    cmd::migrate::record::{Reports, proof_of_token},
+    import::acl::DnsTokens,
     json::text,
     path::Path,
 };

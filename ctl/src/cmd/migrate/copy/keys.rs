@@ -3,8 +3,9 @@
 use crate::{
     checksum::Checksum,
     client::{ApiRequest, Client, ClientError},
-    cmd::{migrate::consul::objects::refused_key, transfer::Item},
+    cmd::migrate::consul::objects::refused_key,
     duration,
+    import::transfer::Item,
     output::shortened,
     path::Path,
 };

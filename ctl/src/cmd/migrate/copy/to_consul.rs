@@ -4,18 +4,18 @@ use super::{keys, scope::Scope, token};
 use crate::{
     checksum::Checksum,
     client::{ApiRequest, Client},
-    cmd::{
-        acl::import::Mirror as AclMirror,
-        discovery::import::mirror::{self, Mirror, To},
-        migrate::{
-            consul::raft::Raft,
-            loss::{LossKind, Losses},
-            record::{Record, Reports},
-            seam::{ClusterCopy, Target},
-        },
-        transfer::may_hide_entries,
+    cmd::migrate::{
+        consul::raft::Raft,
+        loss::{LossKind, Losses},
+        record::{Record, Reports},
+        seam::{ClusterCopy, Target},
     },
     context::Context,
+    import::{
+        acl::Mirror as AclMirror,
+        discovery::mirror::{self, Mirror, To},
+        transfer::may_hide_entries,
+    },
     json::text,
 };
 use anyhow::ensure;

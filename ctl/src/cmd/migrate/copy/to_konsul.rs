@@ -3,18 +3,18 @@
 use super::{dns_tokens::dns_tokens, keys, scope::Scope};
 use crate::{
     client::{ApiRequest, Client},
-    cmd::{
-        acl::import::{DnsTokens, Mirror as AclMirror},
-        discovery::import::mirror::{self, Mirror, To},
-        migrate::{
-            consul::{
-                finding, objects,
-                raft::{self, Raft},
-            },
-            loss::{LossKind, Losses},
-            record::{self, Reports},
-            seam::{ClusterCopy, Target},
+    cmd::migrate::{
+        consul::{
+            finding, objects,
+            raft::{self, Raft},
         },
+        loss::{LossKind, Losses},
+        record::{self, Reports},
+        seam::{ClusterCopy, Target},
+    },
+    import::{
+        acl::{DnsTokens, Mirror as AclMirror},
+        discovery::mirror::{self, Mirror, To},
         transfer::may_hide_entries,
     },
 };

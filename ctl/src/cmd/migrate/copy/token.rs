@@ -5,13 +5,11 @@
 
 use crate::{
     client::{ApiRequest, Client},
-    cmd::{
-        migrate::{
-            host::system::{self, Readers},
-            record::{State, TOKEN_DESCRIPTION},
-        },
-        transfer::MANAGEMENT_POLICY,
+    cmd::migrate::{
+        host::system::{self, Readers},
+        record::{State, TOKEN_DESCRIPTION},
     },
+    import::transfer::MANAGEMENT_POLICY,
     json::text,
 };
 use anyhow::{Context as _, bail};

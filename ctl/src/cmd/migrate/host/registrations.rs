@@ -3,15 +3,13 @@
 use super::installation::Installation;
 use crate::{
     client::{ApiRequest, Client, ClientError},
-    cmd::{
-        migrate::consul::{
-            configuration::Document,
-            definitions,
-            stored::{OF_REFUSED_SERVICE, OF_SERVICE, Stored, TtlReport, job_fields},
-        },
-        transfer::{self, Report},
+    cmd::migrate::consul::{
+        configuration::Document,
+        definitions,
+        stored::{OF_REFUSED_SERVICE, OF_SERVICE, Stored, TtlReport, job_fields},
     },
     hcl,
+    import::transfer::{self, Report},
     json::{essence, only, text},
     path::Path as ApiPath,
 };

@@ -9,16 +9,14 @@ use super::{
 };
 use crate::{
     client::{ApiRequest, Client},
-    cmd::{
-        migrate::{
-            consul::{
-                configuration::{self, Document},
-                definitions,
-            },
-            seam::Marker,
+    cmd::migrate::{
+        consul::{
+            configuration::{self, Document},
+            definitions,
         },
-        transfer,
+        seam::Marker,
     },
+    import::transfer,
     json::{elements, text},
 };
 use anyhow::{Context as _, bail, ensure};

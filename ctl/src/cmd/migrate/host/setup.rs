@@ -12,9 +12,8 @@ use super::{
 use crate::{
     checksum::Checksum,
     client::{Client, ClientError},
-    cmd::{
-        acl::import::default_token,
-        migrate::consul::{
+    cmd::migrate::{
+        consul::{
             configuration::{self, Document, is_on, of_tls},
             definitions::Watch,
             effects,
@@ -22,11 +21,13 @@ use crate::{
             process::{self, Process},
             settings,
         },
-        migrate::{loss::LossKind, seam::Target},
-        transfer::Datacenters,
+        loss::LossKind,
+        seam::Target,
     },
     exit::unmet,
-    file, hcl, json,
+    file, hcl,
+    import::{acl::default_token, transfer::Datacenters},
+    json,
     server::{self, Server},
     tls::{self, Identity},
 };

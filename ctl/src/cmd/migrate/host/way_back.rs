@@ -7,14 +7,12 @@ use super::{
 };
 use crate::{
     client::Client,
-    cmd::{
-        migrate::consul::{
-            configuration::{self, Document},
-            definitions,
-            stored::Stored,
-        },
-        transfer::{self, Report},
+    cmd::migrate::consul::{
+        configuration::{self, Document},
+        definitions,
+        stored::Stored,
     },
+    import::transfer::{self, Report},
     json::{elements, keeps_unknown},
 };
 use konsul_api::migration::Definitions;

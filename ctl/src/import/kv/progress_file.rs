@@ -25,7 +25,7 @@ struct Progress {
 }
 
 /// The open progress file of one import.
-pub(super) struct ProgressFile {
+pub(crate) struct ProgressFile {
     path: PathBuf,
     progress: Progress,
     written: Instant,
@@ -33,7 +33,7 @@ pub(super) struct ProgressFile {
 
 impl ProgressFile {
     /// Opens the progress file of `file`. With `resume`, the import continues where the last one stopped.
-    pub(super) fn open(file: &str, size: u64, prefix: &str, resume: bool) -> anyhow::Result<Self> {
+    pub(crate) fn open(file: &str, size: u64, prefix: &str, resume: bool) -> anyhow::Result<Self> {
         let path = PathBuf::from(format!("{file}.import-state"));
         let fresh = Progress { version: 1, confirmed: 0, size, prefix: prefix.to_owned() };
         let old = if resume { read(&path)? } else { None };
@@ -51,12 +51,12 @@ impl ProgressFile {
     }
 
     /// Returns the number of entries that need not be imported again.
-    pub(super) fn confirmed(&self) -> u64 {
+    pub(crate) fn confirmed(&self) -> u64 {
         self.progress.confirmed
     }
 
     /// Records the number of entries that the server has confirmed.
-    pub(super) fn confirm(&mut self, confirmed: u64) -> anyhow::Result<()> {
+    pub(crate) fn confirm(&mut self, confirmed: u64) -> anyhow::Result<()> {
         self.progress.confirmed = confirmed;
         if self.written.elapsed() < EVERY {
             return Ok(());
@@ -65,7 +65,7 @@ impl ProgressFile {
     }
 
     /// Writes the progress for a later `--resume`.
-    pub(super) fn write(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn write(&mut self) -> anyhow::Result<()> {
         let bytes = serde_json::to_vec(&self.progress).context("encode the import's state")?;
         WholeFile::save(self.path.clone(), &bytes)?;
         self.written = Instant::now();
@@ -73,12 +73,12 @@ impl ProgressFile {
     }
 
     /// Returns the path of the progress file.
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Removes the file after a complete import.
-    pub(super) fn remove(self) -> anyhow::Result<()> {
+    pub(crate) fn remove(self) -> anyhow::Result<()> {
         file::remove(&self.path)
     }
 }

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     acl::{ANONYMOUS, ANONYMOUS_POLICY},
-    cmd::transfer::{Item, MANAGEMENT_POLICY, Verdict},
+    import::transfer::{Item, MANAGEMENT_POLICY, Verdict},
     json::{elements, essence, only, text, unknown_fields},
 };
 use konsul_api::time::parse_rfc3339;

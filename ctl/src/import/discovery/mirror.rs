@@ -1,14 +1,14 @@
 //! Compares the catalogs of Consul and Konsul, and makes their external hosts and prepared queries equal, for `migrate`.
 
 use super::{
-    changes, forecast,
+    changes, dry_run,
     host::{self, Host, LIVENESS},
     inventory,
     plan::{self, Object, is_of_mesh, is_same_query},
 };
 use crate::{
     client::{ApiRequest, Client},
-    cmd::transfer::{self, Datacenters, Item, Report},
+    import::transfer::{self, Datacenters, Item, Report},
     json::{essence, text},
 };
 use serde_json::{Value, json};
@@ -170,7 +170,7 @@ impl Mirror {
         let path = |query: &Value| format!("/v1/query/{}", text(query, "ID"));
         let mut existing: Vec<Value> = to.list("/v1/query").await?;
         // Consul keeps the queries, and the parts of them, that could not come along.
-        existing.retain(|query| text(query, "Session").is_empty() && forecast::refusal(query).is_none());
+        existing.retain(|query| text(query, "Session").is_empty() && dry_run::refusal(query).is_none());
         let mut failovers = BTreeMap::new();
         for query in &mut existing {
             failovers.insert(path(query), query["Service"]["Failover"]["Datacenters"].take());

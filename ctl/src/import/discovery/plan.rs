@@ -5,7 +5,7 @@ use super::{
     inventory::Inventory,
 };
 use crate::{
-    cmd::transfer::{Item, Verdict},
+    import::transfer::{Item, Verdict},
     json::{elements, essence, text},
 };
 use serde_json::{Value, json};
@@ -183,7 +183,7 @@ pub(super) fn is_same_cluster(there: &Nodes, here: &Nodes) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::transfer::Datacenters;
+    use crate::import::transfer::Datacenters;
 
     fn nodes(names: &[&str]) -> Nodes {
         names.iter().map(|name| (name.to_ascii_lowercase(), json!({ "Node": name, "ID": name }))).collect()

@@ -7,8 +7,8 @@ use super::{
 use crate::{
     acl::{ANONYMOUS, Kind, METHOD, POLICY, ROLE, RULE},
     client::{ApiRequest, Client},
-    cmd::transfer::Datacenters,
     exit::unmet,
+    import::transfer::Datacenters,
     json::{elements, text},
 };
 use hyper::{StatusCode, header::HeaderValue};

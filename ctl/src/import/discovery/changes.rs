@@ -2,7 +2,7 @@
 
 use super::{host::Host, plan::is_same_query};
 use crate::{
-    cmd::transfer::Report,
+    import::transfer::Report,
     json::{elements, essence, keeps_unknown, text, unknown_in_row},
 };
 use serde_json::{Value, json};

@@ -3,7 +3,7 @@
 use super::host::{self, Host, Nodes, SERVERS};
 use crate::{
     client::{ApiRequest, Client},
-    cmd::transfer::{Datacenters, may_hide_entries},
+    import::transfer::{Datacenters, may_hide_entries},
     json::text,
     path::Path,
 };

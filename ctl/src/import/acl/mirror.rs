@@ -11,10 +11,10 @@ use super::{
 use crate::{
     acl::{ANONYMOUS, Kind},
     client::{ApiRequest, Client},
-    cmd::transfer::{self, Item, Report},
     context::Context,
     duration::now_ms,
     exit::unmet,
+    import::transfer::{self, Item, Report},
     json::{only, text},
 };
 use konsul_api::acl::{Mode, ModeAnswer, ModeRequest};

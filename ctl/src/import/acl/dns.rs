@@ -100,7 +100,7 @@ fn line(kind: &str, name: &str, level: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::acl::import::templates::{TEMPLATED, Template, policy_name};
+    use crate::import::acl::templates::{TEMPLATED, Template, policy_name};
 
     #[test]
     fn dns_gets_the_permissions_of_a_templated_policy() {

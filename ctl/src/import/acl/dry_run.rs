@@ -8,9 +8,9 @@ use super::{
 use crate::{
     acl::ANONYMOUS,
     client::{Client, ClientError},
-    cmd::transfer::{Forecast, Item},
     duration::now_ms,
     hcl,
+    import::transfer::{Forecast, Item},
     json::{elements, text},
 };
 use serde_json::Value;

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     client::Client,
-    cmd::transfer::{Forecast, Item, Verdict},
+    import::transfer::{Forecast, Item, Verdict},
     json::{essence, text},
 };
 use serde_json::Value;

@@ -5,7 +5,7 @@
 
 use super::{
     dns,
-    forecast::{CopiedBy, verdicts},
+    dry_run::{CopiedBy, verdicts},
     inventory::{Destination, Inventory, by_accessor},
     mesh_rules,
     plan::{Noun, Object, item_name, plan, rule_meaning},
@@ -13,7 +13,7 @@ use super::{
     templates::{TEMPLATED, Template, plain_rule, policy_name, templated_rule},
 };
 use crate::{
-    cmd::transfer::{Item, MANAGEMENT_POLICY, Verdict},
+    import::transfer::{Item, MANAGEMENT_POLICY, Verdict},
     json::{elements, essence, only, text, unknown_fields},
 };
 use serde_json::Value;
@@ -206,7 +206,7 @@ fn is_same(noun: Noun, one: &Value, other: &Value) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::acl::import::{inventory::Settings, surplus::READ_ONLY_POLICY};
+    use crate::import::acl::{inventory::Settings, surplus::READ_ONLY_POLICY};
     use serde_json::json;
 
     fn link() -> Value {

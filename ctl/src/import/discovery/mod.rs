@@ -1,26 +1,24 @@
-//! `konsulctl services import`: copies the services and prepared queries of a Consul cluster into this one, once or continuously.
+//! Copies the services and prepared queries of a Consul cluster into this one, once or continuously.
 //!
 //! The metadata of an imported host and of its services contains the address that they came from, and so do the notes of its checks. The
 //! import changes and removes only those entries. If a host has moved and registers its services in this cluster, the import no longer
 //! changes it.
 
 mod changes;
-pub(crate) mod forecast;
+mod dry_run;
 mod host;
 mod inventory;
 pub(crate) mod mirror;
 mod plan;
 
-pub(crate) use forecast::{forecast, mesh_services};
+pub(crate) use dry_run::{forecast, mesh_services};
 
+use super::transfer::{self, Datacenters, Item, Report};
 use crate::{
     client::{ApiRequest, Client, ClientError},
-    cmd::transfer::{self, Datacenters, Item, Report},
     context::Context,
     exit::{Exit, usage},
-    interrupt,
     json::text,
-    server::Server,
 };
 use anyhow::{Context as _, bail};
 use host::{Host, Nodes, is_copy};
@@ -40,53 +38,28 @@ const WAIT: Duration = Duration::from_secs(10);
 /// Pause after a failure.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// `konsulctl services import`.
-#[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Copies hosts, services, the status of their checks, and prepared queries, which get new ids. The \
-                  command lists what stays behind, for example another name of the datacenter.\n\n\
-                  Hosts and queries that are already registered here stay unchanged. If both clusters have a host of \
-                  the same name, its services are imported on a host NAME-consul, except those that are registered \
-                  here, too. Imported hosts and services that the other cluster no longer has are removed.\n\n\
-                  This cluster does not run imported checks: they keep their status until the next import. When a host \
-                  has joined this cluster, the next import removes its copies.\n\n\
-                  Examples:\n  konsulctl services import http://consul.example:8500\n  \
-                  konsulctl services import http://127.0.0.1:8500 --watch     # while clients move, one after the other"
-)]
-pub(crate) struct Import {
-    /// A server or an agent of the other cluster
-    #[arg(value_name = "URL")]
-    from: Server,
-    /// File with a management token of the other cluster; `-` reads stdin [default: the same token as here]
-    #[arg(long, value_name = "FILE")]
-    token_file: Option<String>,
-    /// Continue, and import every change, until Ctrl-C
-    #[arg(long)]
-    watch: bool,
-}
-
 /// The result of an import.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
-struct Imported {
+pub(crate) struct Imported {
     /// Hosts that now exist here.
-    hosts: usize,
+    pub(crate) hosts: usize,
     /// Service instances on these hosts.
-    services: usize,
+    pub(crate) services: usize,
     /// Prepared queries that now exist here.
-    queries: usize,
+    pub(crate) queries: usize,
     /// Imported hosts with another name here, because both clusters have a host of that name. Maps the original name to the new one.
-    renamed: BTreeMap<String, String>,
+    pub(crate) renamed: BTreeMap<String, String>,
     /// Hosts that were not imported, because both possible names are already registered here.
-    kept: Vec<String>,
+    pub(crate) kept: Vec<String>,
     /// Hosts that were removed here, because the other cluster no longer has them.
-    removed: Vec<String>,
+    pub(crate) removed: Vec<String>,
     /// Imported hosts with checks, which this cluster does not run.
-    unchecked: Vec<String>,
+    pub(crate) unchecked: Vec<String>,
     #[serde(flatten)]
-    report: Report,
+    pub(crate) report: Report,
 }
 
-struct Importer<'c> {
+pub(crate) struct Importer<'c> {
     from: Client,
     mark: String,
     context: &'c Context,
@@ -96,38 +69,12 @@ struct Importer<'c> {
     swept: BTreeSet<String>,
 }
 
-pub(crate) async fn run(args: &Import, context: &Context) -> anyhow::Result<Exit> {
-    // An import into a Consul agent would change nothing, and look like a success.
-    context.client.refuse_consul().await?;
-    let from = transfer::source(&args.from, args.token_file.as_deref(), context)?;
-    let mark = args.from.to_string();
-    let mut importer = Importer { from, mark, context, written: BTreeMap::new(), swept: BTreeSet::new() };
-    let imported = Box::pin(importer.sync()).await?;
-    let shown = context.output.result(&imported, || in_words(&imported))?;
-    // An interrupted change is repeated by the next import.
-    if args.watch { interrupt::ends(Box::pin(importer.follow(imported.report.left))).await } else { Ok(shown) }
-}
+impl<'c> Importer<'c> {
+    /// `mark` is the address of the source, by which later imports recognize the copies.
+    pub(crate) fn new(from: Client, mark: String, context: &'c Context) -> Self {
+        Self { from, mark, context, written: BTreeMap::new(), swept: BTreeSet::new() }
+    }
 
-fn in_words(imported: &Imported) -> String {
-    let Imported { hosts, services, queries, renamed, kept: _, removed, unchecked, report } = imported;
-    let mut text = format!("imported: {services} services on {hosts} hosts, {queries} prepared queries");
-    if !renamed.is_empty() {
-        let renamed: Vec<String> = renamed.iter().map(|(there, here)| format!("{there} as {here}")).collect();
-        text.push_str(&format!("\nunder another name, because both clusters have such a host: {}", renamed.join(", ")));
-    }
-    if !removed.is_empty() {
-        text.push_str(&format!("\nremoved, because the other cluster no longer has them: {}", removed.join(", ")));
-    }
-    if !unchecked.is_empty() {
-        text.push_str(&format!(
-            "\nthis cluster does not run the checks of these hosts, so only an import changes their status: {}",
-            unchecked.join(", ")
-        ));
-    }
-    text + &report.in_words()
-}
-
-impl Importer<'_> {
     /// Returns the names of the hosts that belong to this cluster. The catalog follows a moment later, and until then such a host has the mark
     /// of the import. `None`: the cluster that receives the services is Consul, which has no such list.
     async fn joined(&self) -> anyhow::Result<Option<BTreeSet<String>>> {
@@ -137,7 +84,7 @@ impl Importer<'_> {
     }
 
     /// Imports every change, and never returns. `left` has what was already named as staying behind.
-    async fn follow(&mut self, mut left: Vec<String>) -> anyhow::Result<Exit> {
+    pub(crate) async fn follow(&mut self, mut left: Vec<String>) -> anyhow::Result<Exit> {
         let output = self.context.output;
         let mut index = 1;
         loop {
@@ -173,7 +120,7 @@ impl Importer<'_> {
         Ok(index)
     }
 
-    async fn sync(&mut self) -> anyhow::Result<Imported> {
+    pub(crate) async fn sync(&mut self) -> anyhow::Result<Imported> {
         let reading = || format!("read the other cluster {} (--token-file sets the token for it)", self.mark);
         let source = Inventory::read(&self.from).await.with_context(reading)?;
         let nodes = host::nodes(&self.context.client).await?;

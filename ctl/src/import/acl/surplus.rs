@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     acl::{ANONYMOUS, Kind, METHOD, POLICY, ROLE, RULE},
-    cmd::transfer::MANAGEMENT_POLICY,
+    import::transfer::MANAGEMENT_POLICY,
     json::text,
 };
 use serde_json::Value;

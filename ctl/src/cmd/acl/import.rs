@@ -1,0 +1,47 @@
+//! `konsulctl acl import`.
+
+use crate::{
+    context::Context,
+    exit::Exit,
+    import::{
+        acl::{self, Imported},
+        transfer,
+    },
+    server::Server,
+};
+
+/// `konsulctl acl import`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Tokens keep their secrets and their permissions, so clients need no changes. The rules of a legacy \
+                  token become a policy, and so does each templated policy. A token whose rules cannot all be imported is left out. Clients without a \
+                  token also keep the policies that they have here, because DNS needs them. Another import updates the \
+                  objects of an earlier one, and deletes none.\n\n\
+                  The command lists the objects and settings that stay behind, and then exits with code 1. With a \
+                  token that may not read all secrets, it changes nothing and exits with code 3. First run `sudo \
+                  konsulctl acl enable --watch` here, because tokens need access control in the mode watch or on.\n\n\
+                  Examples:\n  konsulctl acl import http://consul.example:8500 --token-file management.token"
+)]
+pub(crate) struct Import {
+    /// A server or an agent of the other cluster
+    #[arg(value_name = "URL")]
+    from: Server,
+    /// File with a management token of the other cluster; `-` reads stdin
+    #[arg(long, value_name = "FILE")]
+    token_file: String,
+}
+
+pub(super) async fn run(args: &Import, context: &Context) -> anyhow::Result<Exit> {
+    let source = transfer::source(&args.from, Some(&args.token_file), context)?;
+    let done = acl::import(&source, context).await?;
+    context.output.result(&done, || in_words(&done))?;
+    Ok(if done.report.left.is_empty() { Exit::Done } else { Exit::Failed })
+}
+
+fn in_words(done: &Imported) -> String {
+    let Imported { policies, roles, tokens, auth_methods, binding_rules, report } = done;
+    format!(
+        "imported: {policies} policies, {roles} roles, {tokens} tokens, {auth_methods} auth methods, {binding_rules} binding rules{}",
+        report.in_words()
+    )
+}

@@ -1,0 +1,67 @@
+//! `konsulctl services import`.
+
+use crate::{
+    context::Context,
+    exit::Exit,
+    import::{
+        discovery::{Imported, Importer},
+        transfer,
+    },
+    interrupt,
+    server::Server,
+};
+
+/// `konsulctl services import`.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Copies hosts, services, the status of their checks, and prepared queries, which get new ids. The \
+                  command lists what stays behind, for example another name of the datacenter.\n\n\
+                  Hosts and queries that are already registered here stay unchanged. If both clusters have a host of \
+                  the same name, its services are imported on a host NAME-consul, except those that are registered \
+                  here, too. Imported hosts and services that the other cluster no longer has are removed.\n\n\
+                  This cluster does not run imported checks: they keep their status until the next import. When a host \
+                  has joined this cluster, the next import removes its copies.\n\n\
+                  Examples:\n  konsulctl services import http://consul.example:8500\n  \
+                  konsulctl services import http://127.0.0.1:8500 --watch     # while clients move, one after the other"
+)]
+pub(crate) struct Import {
+    /// A server or an agent of the other cluster
+    #[arg(value_name = "URL")]
+    from: Server,
+    /// File with a management token of the other cluster; `-` reads stdin [default: the same token as here]
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<String>,
+    /// Continue, and import every change, until Ctrl-C
+    #[arg(long)]
+    watch: bool,
+}
+
+pub(crate) async fn run(args: &Import, context: &Context) -> anyhow::Result<Exit> {
+    // An import into a Consul agent would change nothing, and look like a success.
+    context.client.refuse_consul().await?;
+    let from = transfer::source(&args.from, args.token_file.as_deref(), context)?;
+    let mut importer = Importer::new(from, args.from.to_string(), context);
+    let imported = Box::pin(importer.sync()).await?;
+    let shown = context.output.result(&imported, || in_words(&imported))?;
+    // An interrupted change is repeated by the next import.
+    if args.watch { interrupt::ends(Box::pin(importer.follow(imported.report.left))).await } else { Ok(shown) }
+}
+
+fn in_words(imported: &Imported) -> String {
+    let Imported { hosts, services, queries, renamed, kept: _, removed, unchecked, report } = imported;
+    let mut text = format!("imported: {services} services on {hosts} hosts, {queries} prepared queries");
+    if !renamed.is_empty() {
+        let renamed: Vec<String> = renamed.iter().map(|(there, here)| format!("{there} as {here}")).collect();
+        text.push_str(&format!("\nunder another name, because both clusters have such a host: {}", renamed.join(", ")));
+    }
+    if !removed.is_empty() {
+        text.push_str(&format!("\nremoved, because the other cluster no longer has them: {}", removed.join(", ")));
+    }
+    if !unchecked.is_empty() {
+        text.push_str(&format!(
+            "\nthis cluster does not run the checks of these hosts, so only an import changes their status: {}",
+            unchecked.join(", ")
+        ));
+    }
+    text + &report.in_words()
+}

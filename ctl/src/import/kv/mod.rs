@@ -1,0 +1,141 @@
+//! Writes the entries of a file in batches, several at a time. An interrupted import can continue.
+//!
+//! Batches are confirmed in the order of the file, so the confirmed entries have no gaps.  Two batches with the same key are never sent at
+//! the same time: the later line wins, as in the file.
+
+pub(crate) mod progress_file;
+
+use crate::{
+    context::Context,
+    keys::{
+        entries::{Entry, Objects},
+        writes::{Reply, Write, request},
+    },
+};
+use anyhow::{Context as _, ensure};
+use futures_util::{FutureExt as _, StreamExt as _, future::LocalBoxFuture, stream::FuturesOrdered};
+use konsul_api::{number::to_u64, text::Decoder};
+use progress_file::ProgressFile;
+use std::{
+    collections::{HashSet, VecDeque},
+    io::Read,
+    time::Duration,
+};
+
+/// Bytes of the file that are read at a time.
+const READ_BYTES: usize = 256 * 1024;
+/// The end of the error message for a file in another format.
+const EXPECTED: &str = "expected an export of `konsulctl kv export` or `consul kv export`";
+
+/// How batches are sent.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Options {
+    /// Number of concurrent batches.
+    pub(crate) in_flight: u32,
+    /// How long a batch is retried.
+    pub(crate) retry: Duration,
+}
+
+/// Sends every batch, and returns the number of entries in the whole file. `skipped`: those before the first batch.
+pub(crate) async fn send_all(
+    mut batches: impl Iterator<Item = anyhow::Result<Vec<Write>>>,
+    skipped: u64,
+    state: &mut Option<ProgressFile>,
+    options: Options,
+    context: &Context,
+) -> anyhow::Result<u64> {
+    let in_flight_max = usize::try_from(options.in_flight).context("--in-flight")?;
+    let mut under_way: FuturesOrdered<LocalBoxFuture<'_, anyhow::Result<usize>>> = FuturesOrdered::new();
+    let mut keys: VecDeque<HashSet<Vec<u8>>> = VecDeque::new();
+    let mut confirmed = skipped;
+    loop {
+        let batch = batches.next().transpose()?.unwrap_or_default();
+        let batch_keys: HashSet<Vec<u8>> = batch.iter().map(|write| write.key.clone()).collect();
+        while let Some(oldest) = keys.front() {
+            let must_wait = batch.is_empty() || keys.iter().any(|keys| !keys.is_disjoint(&batch_keys));
+            if !must_wait && keys.len() < in_flight_max {
+                break;
+            }
+            let expected = oldest.len();
+            let written = under_way.next().await.with_context(|| format!("a batch of {expected} keys was lost"))??;
+            keys.pop_front();
+            confirmed += to_u64(written);
+            if let Some(state) = state {
+                state.confirm(confirmed)?;
+            }
+        }
+        if batch.is_empty() {
+            return Ok(confirmed);
+        }
+        keys.push_back(batch_keys);
+        under_way.push_back(send(batch, options.retry, context).boxed_local());
+    }
+}
+
+/// The entries of a file, of which only a part is in memory.
+pub(crate) struct Entries<R> {
+    source: R,
+    decoder: Option<Decoder>,
+    objects: Objects,
+    chunk: Vec<u8>,
+    /// Number of entries to skip at the beginning.
+    skip: u64,
+    prefix: String,
+}
+
+impl<R: Read> Iterator for Entries<R> {
+    type Item = anyhow::Result<Write>;
+
+    fn next(&mut self) -> Option<anyhow::Result<Write>> {
+        self.entry().transpose()
+    }
+}
+
+impl<R: Read> Entries<R> {
+    pub(crate) fn new(source: R, skip: u64, prefix: String) -> Self {
+        let (decoder, chunk) = (Some(Decoder::default()), vec![0; READ_BYTES]);
+        Self { source, decoder, objects: Objects::default(), chunk, skip, prefix }
+    }
+
+    fn entry(&mut self) -> anyhow::Result<Option<Write>> {
+        loop {
+            let number = self.objects.count() + 1;
+            if let Some(entry) = self.objects.next().context(EXPECTED)? {
+                if number <= self.skip {
+                    continue;
+                }
+                return write(&entry, &self.prefix).with_context(|| format!("read entry {number}")).map(Some);
+            }
+            if !self.read()? {
+                self.objects.end()?;
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Reads a part of the file. Returns `false` at its end.
+    fn read(&mut self) -> anyhow::Result<bool> {
+        let Some(decoder) = &mut self.decoder else { return Ok(false) };
+        let n = self.source.read(&mut self.chunk).context("read the entries")?;
+        if n > 0 {
+            self.objects.push(&decoder.push(&self.chunk[..n])?);
+        } else if let Some(decoder) = self.decoder.take() {
+            self.objects.push(&decoder.end()?);
+        }
+        Ok(true)
+    }
+}
+
+fn write(entry: &Entry<'_>, prefix: &str) -> anyhow::Result<Write> {
+    let value = entry.bytes().context("the value is not base64")?;
+    let key = [prefix.as_bytes(), &entry.name()?].concat();
+    Ok(Write { key, value: Some((value, entry.flags)), index: None })
+}
+
+/// Writes a batch. Setting a key twice is harmless, so the request may be repeated. Returns the number of entries in the batch.
+async fn send(writes: Vec<Write>, patience: Duration, context: &Context) -> anyhow::Result<usize> {
+    let count = writes.len();
+    let reply: Reply = context.client.json_within(&request(writes, false)?, patience).await?;
+    ensure!(reply.written()? == count, "the server wrote only a part of a batch of {count} keys");
+    Ok(count)
+}
