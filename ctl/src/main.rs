@@ -30,6 +30,7 @@ mod keys;
 #[cfg(test)]
 #[path = "../../daemon/tests/mangled/mod.rs"]
 mod mangled;
+mod notification;
 mod output;
 mod path;
 mod precondition;

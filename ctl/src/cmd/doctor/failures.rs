@@ -85,7 +85,7 @@ pub(super) fn headline(answer: Option<&Problems>, findings: &[Finding]) -> Strin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::notify::text_about;
+    use crate::notification::text_about;
     use serde::Deserialize;
 
     /// The time at which the answers in the file were written.

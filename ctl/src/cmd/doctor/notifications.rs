@@ -2,9 +2,9 @@
 
 use super::finding::{Finding, ok, problem, warning};
 use crate::{
-    cmd::notify::{Condition, condition},
     context::Context,
     duration::now_ms,
+    notification::{Condition, condition},
     output::{self, counted},
 };
 use konsul_api::{number::to_u64, time::rfc3339};

@@ -6,8 +6,8 @@ use crate::{
         ARCHIVE_KEEP, ARCHIVE_OPTIONS, BACKUP_KEEP, BACKUP_OPTIONS, BACKUP_OWN_COPY, BACKUP_TO, BackupConf,
         VERIFY_OPTIONS,
     },
-    cmd::notify,
     global_options::Global,
+    notification,
 };
 use clap::{Args as _, Subcommand as _, error::ErrorKind};
 use std::path::Path;
@@ -39,7 +39,7 @@ pub(crate) fn mistakes(conf: &BackupConf) -> Vec<String> {
     for (name, command) in COMMANDS.into_iter().filter(|(name, _)| conf.value(name).is_some()) {
         found.extend(refusal(command, conf.options(name)).map(|why| format!("{name}: {why}")));
     }
-    found.extend(notify::check_settings(conf).err().map(|error| error.to_string()));
+    found.extend(notification::check_settings(conf).err().map(|error| error.to_string()));
     found
 }
 

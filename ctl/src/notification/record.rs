@@ -191,7 +191,7 @@ pub(crate) fn text_about(found: &konsul_api::problems::Problems, now_ms: u64) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::notify::message::Begun;
+    use crate::notification::message::Begun;
     use konsul_api::problems::Problems;
     use serde_json::json;
 

@@ -29,7 +29,7 @@ pub(super) enum Receiver {
     Mail(String),
 }
 
-pub(super) struct Settings {
+pub(crate) struct Settings {
     pub(super) to: Receiver,
     pub(super) format: Format,
     pub(super) after: Duration,
@@ -39,7 +39,7 @@ pub(super) struct Settings {
 
 impl Settings {
     /// Returns `None` if there is no receiver.
-    pub(super) fn of(conf: &BackupConf) -> anyhow::Result<Option<Self>> {
+    pub(crate) fn of(conf: &BackupConf) -> anyhow::Result<Option<Self>> {
         let value = |name: &str| conf.value(name).filter(|value| !value.is_empty());
         let Some(to) = value(TO) else { return Ok(None) };
         let format = match value(FORMAT) {
@@ -57,7 +57,7 @@ impl Settings {
 }
 
 impl Receiver {
-    fn of(text: &str) -> anyhow::Result<Self> {
+    pub(crate) fn of(text: &str) -> anyhow::Result<Self> {
         let wrong = |why: &str| usage(format!("{TO} {why}"));
         if let Some(to) = text.strip_prefix("mailto:") {
             // sendmail would take the parts that a mailto: link may also have, such as ?subject=, for the name of the mailbox.

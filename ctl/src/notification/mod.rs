@@ -1,4 +1,4 @@
-//! `konsulctl notify`: sends a message when something fails, and another one when it works again.
+//! Sends a message when something fails, and another one when it works again.
 //!
 //! The command runs on every server. All of them observe the cluster, and the one on the host of the leader sends the messages. Another one
 //! does it a minute later, for example if the leader's host has no receiver. A key of the cluster contains what was announced, and the
@@ -11,16 +11,14 @@ mod message;
 mod observer;
 mod outage;
 mod record;
-mod settings;
+pub(crate) mod settings;
 mod test_socket;
 
 use crate::{
-    backup_conf::{Access, BackupConf, FILE, NOTIFY_TO},
+    backup_conf::{BackupConf, NOTIFY_TO},
     cluster::host_settings,
     context::Context,
     duration::now_ms,
-    exit::{Exit, unmet},
-    journal,
     server::host_name,
 };
 use anyhow::bail;
@@ -30,7 +28,6 @@ use konsul_api::{
     cluster::{ClusterStatus, Member, MemberState},
     number::majority,
     problems::Problems,
-    text::shown_text,
 };
 use message::{Changes, Ending, Item, Message, one_line};
 use observer::{Observer, Patience};
@@ -54,24 +51,6 @@ const ROUND_MIN: Duration = Duration::from_millis(200);
 const SENDER_MAX: Duration = SEND_MAX.saturating_add(Duration::from_secs(15));
 /// How much longer the other hosts wait than that of the leader, if the time for a problem is not shorter.
 const LATER: Duration = Duration::from_secs(60);
-
-/// `konsulctl notify`.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "\
-konsul-notify.service runs this command on every server. It sends one message when something fails, one when it \
-works again, and one when the cluster has no leader: see `konsul.service(8)`. These settings are in \
-/etc/konsul/backup.conf:
-  KONSUL_NOTIFY_TO      address of a webhook, or mailto:NAME@HOST
-  KONSUL_NOTIFY_FORMAT  json, chat ({\"text\": \"…\"}), teams or text [default: json]
-  KONSUL_NOTIFY_AFTER   how long a problem must last; a failed backup is sent after at most 30s [default: 5m]
-
-Examples:
-  sudo konsulctl notify --test")]
-pub(crate) struct Notify {
-    /// Let the service send a test message, and print the receiver's response
-    #[arg(long)]
-    test: bool,
-}
 
 /// The condition of notifications, for `konsulctl doctor`.
 pub(crate) struct Condition {
@@ -101,33 +80,18 @@ pub(crate) fn check_settings(conf: &BackupConf) -> anyhow::Result<()> {
     Settings::of(conf).map(drop)
 }
 
-pub(crate) async fn run(args: &Notify, context: &Context) -> anyhow::Result<Exit> {
-    journal::connect("notify");
-    let conf = BackupConf::read();
-    let Some(settings) = Settings::of(&conf)? else {
-        let why = format!("{NOTIFY_TO} is not set in {FILE}");
-        if !args.test {
-            context.output.note(&format!("Nothing to do: {why}"));
-            return Ok(Exit::Done);
-        }
-        return Err(unmet(match (conf.access, conf.mistakes.first()) {
-            (Access::Denied, _) => format!("only root may read {FILE}; run this with sudo"),
-            (Access::Missing | Access::Read, Some(mistake)) => format!("{why}; {mistake}"),
-            (Access::Missing | Access::Read, None) => why,
-        }));
-    };
-    if args.test {
-        return test(&settings, context).await;
-    }
+/// Runs the service until the process ends.
+pub(crate) async fn serve(settings: &Settings, conf: &BackupConf, context: &Context) -> anyhow::Result<Infallible> {
     let listener = test_socket::listen()?;
     tokio::select! {
-        never = test_socket::serve(listener, &settings) => match never {},
+        never = test_socket::serve(listener, settings) => match never {},
         never = Box::pin(host_settings::report_receiver(conf.receiver_hash(), context)) => match never {},
-        never = Box::pin(observe(&settings, context)) => match never {},
+        never = Box::pin(observe(settings, context)) => match never {},
     }
 }
 
-async fn test(settings: &Settings, context: &Context) -> anyhow::Result<Exit> {
+/// Sends a test message, and returns the receiver's response.
+pub(crate) async fn test(settings: &Settings, context: &Context) -> anyhow::Result<String> {
     let found: Result<Problems, _> = context.client.get(PROBLEMS).await;
     let cluster = found.map_or_else(|_error| "no response from the cluster".to_owned(), |found| found.cluster.name);
     // The service knows nothing about a receiver in the environment of this command.
@@ -139,8 +103,7 @@ async fn test(settings: &Settings, context: &Context) -> anyhow::Result<Exit> {
             settings.send(&Message::test(&cluster, now_ms())).await?
         }
     };
-    context.output.line(shown_text(answer.as_bytes()))?;
-    Ok(Exit::Done)
+    Ok(answer)
 }
 
 async fn observe(settings: &Settings, context: &Context) -> Infallible {

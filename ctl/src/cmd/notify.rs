@@ -1,0 +1,51 @@
+//! `konsulctl notify`.
+
+use crate::{
+    backup_conf::{Access, BackupConf, FILE, NOTIFY_TO},
+    context::Context,
+    exit::{Exit, unmet},
+    journal,
+    notification::{self, settings::Settings},
+};
+use konsul_api::text::shown_text;
+
+/// `konsulctl notify`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+konsul-notify.service runs this command on every server. It sends one message when something fails, one when it \
+works again, and one when the cluster has no leader: see `konsul.service(8)`. These settings are in \
+/etc/konsul/backup.conf:
+  KONSUL_NOTIFY_TO      address of a webhook, or mailto:NAME@HOST
+  KONSUL_NOTIFY_FORMAT  json, chat ({\"text\": \"…\"}), teams or text [default: json]
+  KONSUL_NOTIFY_AFTER   how long a problem must last; a failed backup is sent after at most 30s [default: 5m]
+
+Examples:
+  sudo konsulctl notify --test")]
+pub(crate) struct Notify {
+    /// Let the service send a test message, and print the receiver's response
+    #[arg(long)]
+    test: bool,
+}
+
+pub(crate) async fn run(args: &Notify, context: &Context) -> anyhow::Result<Exit> {
+    journal::connect("notify");
+    let conf = BackupConf::read();
+    let Some(settings) = Settings::of(&conf)? else {
+        let why = format!("{NOTIFY_TO} is not set in {FILE}");
+        if !args.test {
+            context.output.note(&format!("Nothing to do: {why}"));
+            return Ok(Exit::Done);
+        }
+        return Err(unmet(match (conf.access, conf.mistakes.first()) {
+            (Access::Denied, _) => format!("only root may read {FILE}; run this with sudo"),
+            (Access::Missing | Access::Read, Some(mistake)) => format!("{why}; {mistake}"),
+            (Access::Missing | Access::Read, None) => why,
+        }));
+    };
+    if args.test {
+        let answer = notification::test(&settings, context).await?;
+        context.output.line(shown_text(answer.as_bytes()))?;
+        return Ok(Exit::Done);
+    }
+    match notification::serve(&settings, &conf, context).await? {}
+}
