@@ -3,6 +3,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests make files and tasks as they like"))]
 
 mod acl;
+mod apply;
 mod args;
 mod backup_conf;
 mod bearer;

@@ -1,15 +1,16 @@
 //! `konsulctl diff` and `konsulctl apply`: the configuration of the cluster lies in a folder.
 
-mod cluster;
-mod folder;
-mod init;
-mod plan;
-mod rights;
-mod scope;
 mod show;
-mod validate;
 
 use crate::{
+    apply::{
+        Differences, cluster, differences,
+        directory::{Folder, LeftOut},
+        init, is_temporary,
+        plan::{Shown, Step},
+        read_folder,
+        validate::Validator,
+    },
     client::ClientError,
     context::Context,
     exit::{Exit, Stopped, unmet, usage},
@@ -17,23 +18,14 @@ use crate::{
     prompt,
 };
 use anyhow::{Context as _, bail};
-use folder::{Folder, LeftOut};
-use konsul_api::{
-    acl::{Mode, ModeAnswer},
-    number::to_u64,
-    text,
-};
-use plan::{Shown, Step};
+use konsul_api::{number::to_u64, text};
 use show::Style;
 use std::{collections::HashSet, path::PathBuf, time::Duration};
 use tokio::time::{self as clock, Instant};
-use validate::Validator;
 
 /// How long steps are tried again while the cluster has no leader.
 const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(300);
-/// Maximum number of stray files that are named.
-const STRAYS_MAX: usize = 10;
 
 /// `konsulctl diff`.
 #[derive(Debug, clap::Args)]
@@ -127,21 +119,6 @@ async fn compare(diff: &Diff, context: &Context) -> anyhow::Result<Exit> {
     Ok(Exit::Done)
 }
 
-struct Differences {
-    steps: Vec<Step>,
-    left_out: Vec<LeftOut>,
-}
-
-/// Returns all differences, in the order in which they are removed. Fails if the server would refuse one of the files.
-async fn differences(folder: &Folder, validator: &Validator<'_>, context: &Context) -> anyhow::Result<Differences> {
-    let mut steps = Box::pin(rights::plan(folder, validator, context)).await?;
-    validator.check_names(folder).await?;
-    let entries = cluster::read(folder, context).await?;
-    steps.extend(plan::plan(folder, &entries));
-    validator.check_values(&steps).await?;
-    Ok(Differences { steps, left_out: cluster::left_out(folder, &entries, context).await? })
-}
-
 /// What `apply` has shown and done so far.
 #[derive(Debug, Default)]
 struct Progress {
@@ -163,7 +140,9 @@ impl Progress {
 
 pub(crate) async fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit> {
     if let Some(prefix) = &apply.init {
-        return init::run(&apply.folder, prefix, &apply.ignore, context).await;
+        let count = init::run(&apply.folder, prefix, &apply.ignore, context).await?;
+        let shown = format!("{} written to {}", counted(count, "key"), apply.folder.display());
+        return context.output.result(&serde_json::json!({ "keys": count }), || shown);
     }
     let folder = read_folder(&apply.folder, apply.literal, context).await?;
     let validator = Validator::new(context);
@@ -194,12 +173,6 @@ pub(crate) async fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit
         left => format!("{same}, except {} that `konsulctl diff` shows", counted(to_u64(left), "difference")),
     })?;
     Ok(Exit::Done)
-}
-
-/// Whether the same request may succeed soon. Servers refuse invalid rules with status 500, as Consul does.
-fn is_temporary(error: &anyhow::Error) -> bool {
-    let Some(error) = error.downcast_ref::<ClientError>() else { return false };
-    error.is_silence() || error.is_leaderless() || matches!(error.status(), Some(429 | 501..))
 }
 
 /// Compares the folder with the cluster, asks about differences that were not shown before, and writes them. Returns `false` if another client changed
@@ -261,31 +234,4 @@ async fn attempt(
     }
     let _busy = context.output.busy(format!("making {}", counted(to_u64(steps.len()), "change")));
     cluster::write(steps, &mut progress.made, context).await
-}
-
-async fn read_folder(dir: &std::path::Path, is_literal: bool, context: &Context) -> anyhow::Result<Folder> {
-    let mut folder = Folder::read_as(dir, is_literal).map_err(|error| usage(format!("{error:#}")))?;
-    if !folder.strays.is_empty() {
-        let mut names: Vec<String> =
-            folder.strays.iter().take(STRAYS_MAX).map(|path| path.display().to_string()).collect();
-        names.extend(
-            (folder.strays.len() > STRAYS_MAX).then(|| format!("and {} more", folder.strays.len() - STRAYS_MAX)),
-        );
-        context.output.note(&format!("skipped, because such names do not stand for keys: {}", names.join(", ")));
-    }
-    if folder.is_empty() && folder.left_out.is_empty() {
-        return Err(usage(format!(
-            "{} has nothing to compare: keys are files like kv/app/color, policies like acl/policies/web.hcl, and roles like \
-             acl/roles/web.json",
-            dir.display()
-        )));
-    }
-    if !folder.rights.is_empty() && context.client.get::<ModeAnswer>("/v1/acl/mode").await?.mode == Mode::Off {
-        context.output.note(
-            "access control is off, so policies and roles are left out; `sudo konsulctl acl enable --watch` begins with it",
-        );
-        let files = std::mem::take(&mut folder.rights).into_values();
-        folder.left_out.extend(files.map(|file| LeftOut { path: file.path, why: "access control is off" }));
-    }
-    Ok(folder)
 }

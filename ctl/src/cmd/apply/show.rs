@@ -1,11 +1,11 @@
 //! Prints a plan.
 
-use super::{
-    cluster,
-    folder::{LeftOut, Value},
-    plan::Step,
-};
 use crate::{
+    apply::{
+        cluster,
+        directory::{LeftOut, Value},
+        plan::Step,
+    },
     context::Context,
     difference::{difference, visible},
     keys::display::{time, writer},

@@ -1,33 +1,33 @@
 //! What has to change in the cluster so that it has what the folder has. A pure function.
 
-use super::folder::{Folder, Subject, Value, is_for_locking};
+use super::directory::{Folder, Subject, Value, is_for_locking};
 use konsul_api::kv::{KvEntry, NOTIFICATIONS};
 use std::collections::{BTreeMap, HashMap};
 
 /// The keys of the cluster that a folder is about.
-pub(super) type Entries = BTreeMap<Vec<u8>, KvEntry>;
+pub(crate) type Entries = BTreeMap<Vec<u8>, KvEntry>;
 
 /// A policy or a role of the cluster.
 #[derive(Debug, Clone)]
-pub(super) struct KnownRights {
-    pub(super) id: String,
-    pub(super) modify_index: u64,
+pub(crate) struct KnownRights {
+    pub(crate) id: String,
+    pub(crate) modify_index: u64,
     /// As in [`Rights`].
-    pub(super) text: String,
+    pub(crate) text: String,
 }
 
 /// A policy or a role, as it is to be written.
 #[derive(Debug, Clone)]
-pub(super) struct Rights {
+pub(crate) struct Rights {
     /// The rules, or the role in JSON.
-    pub(super) text: String,
+    pub(crate) text: String,
     /// The object for the server. Everything in it is either in `text`, or unchanged.
-    pub(super) body: serde_json::Value,
+    pub(crate) body: serde_json::Value,
 }
 
 /// One change of the cluster.
 #[derive(Debug, Clone)]
-pub(super) enum Step {
+pub(crate) enum Step {
     Rights {
         subject: Subject,
         before: Option<KnownRights>,
@@ -47,7 +47,7 @@ pub(super) enum Step {
 
 /// Identifies a step, and what it replaces.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct Shown {
+pub(crate) struct Shown {
     kind: &'static str,
     name: Vec<u8>,
     index: u64,
@@ -55,7 +55,7 @@ pub(super) struct Shown {
 
 impl Step {
     /// The kind and the name of what it changes.
-    pub(super) fn subject(&self) -> (&'static str, &[u8]) {
+    pub(crate) fn subject(&self) -> (&'static str, &[u8]) {
         match self {
             Self::Rights { subject: (kind, name), .. } => (kind, name.as_bytes()),
             Self::Put { key, .. } => ("key", key),
@@ -64,7 +64,7 @@ impl Step {
     }
 
     /// The lock or semaphore that has the name of a file. Such a key belongs to its clients, and is never changed.
-    pub(super) fn lock(&self) -> Option<&KvEntry> {
+    pub(crate) fn lock(&self) -> Option<&KvEntry> {
         match self {
             Self::Put { before, .. } => before.as_ref().filter(|before| is_lock(before)),
             Self::Delete { .. } | Self::Rights { .. } => None,
@@ -72,13 +72,13 @@ impl Step {
     }
 
     /// The key that it changes, if it changes one.
-    pub(super) fn key(&self) -> Option<&[u8]> {
+    pub(crate) fn key(&self) -> Option<&[u8]> {
         let (kind, name) = self.subject();
         (kind == "key").then_some(name)
     }
 
     /// The index of the last change before this one; 0: what it changes does not exist.
-    pub(super) fn index(&self) -> u64 {
+    pub(crate) fn index(&self) -> u64 {
         match self {
             Self::Rights { before, .. } => before.as_ref().map_or(0, |before| before.modify_index),
             Self::Put { before, .. } => before.as_ref().map_or(0, |before| before.modify_index),
@@ -86,7 +86,7 @@ impl Step {
         }
     }
 
-    pub(super) fn shown(&self) -> Shown {
+    pub(crate) fn shown(&self) -> Shown {
         let (kind, name) = self.subject();
         Shown { kind, name: name.to_vec(), index: self.index() }
     }
@@ -97,12 +97,12 @@ fn is_lock(entry: &KvEntry) -> bool {
 }
 
 /// Whether programs coordinate through this key, so that it is not configuration. This includes a lock that is between two holders.
-pub(super) fn is_of_programs(entry: &KvEntry) -> bool {
+pub(crate) fn is_of_programs(entry: &KvEntry) -> bool {
     is_lock(entry) || entry.lock_index > 0 || entry.key == NOTIFICATIONS
 }
 
 /// Returns the steps for keys: first the writes, then the deletions.
-pub(super) fn plan(folder: &Folder, entries: &Entries) -> Vec<Step> {
+pub(crate) fn plan(folder: &Folder, entries: &Entries) -> Vec<Step> {
     let mut steps = Vec::new();
     for (key, value) in &folder.keys {
         let before = entries.get(key);

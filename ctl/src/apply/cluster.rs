@@ -1,9 +1,9 @@
 //! Reads what the cluster has, and makes the steps of a plan.
 
 use super::{
-    folder::{Folder, LeftOut},
+    directory::{Folder, LeftOut},
+    permissions,
     plan::{Entries, Step},
-    rights,
 };
 use crate::{
     client::{ApiRequest, ClientError},
@@ -28,7 +28,7 @@ const AUTHORS_MAX: usize = 100;
 
 /// Reads the keys that the folder is about. Fails if the client may not read one that has a file. Other keys that it may not read, such as
 /// secrets, are in no plan, so they are never changed.
-pub(super) async fn read(folder: &Folder, context: &Context) -> anyhow::Result<Entries> {
+pub(crate) async fn read(folder: &Folder, context: &Context) -> anyhow::Result<Entries> {
     let mut entries = Entries::new();
     let prefixes = folder.scope.prefixes().iter().map(|prefix| Path::kv(prefix).flag("recurse", true));
     for path in prefixes.chain(folder.single_keys().map(Path::kv)) {
@@ -43,7 +43,7 @@ pub(super) async fn read(folder: &Folder, context: &Context) -> anyhow::Result<E
 }
 
 /// Returns the files that count as differences, but are not written. `entries`: the result of [`read`].
-pub(super) async fn left_out(folder: &Folder, entries: &Entries, context: &Context) -> anyhow::Result<Vec<LeftOut>> {
+pub(crate) async fn left_out(folder: &Folder, entries: &Entries, context: &Context) -> anyhow::Result<Vec<LeftOut>> {
     let mut outside = Entries::new();
     // A folder of 0.3.0 has no manifest, and its stray files may be the only ones of their prefix.
     for key in folder.literal_names.keys().filter(|key| !folder.has_manifest && folder.scope.owner(key).is_none()) {
@@ -59,7 +59,7 @@ pub(super) async fn left_out(folder: &Folder, entries: &Entries, context: &Conte
 }
 
 /// Returns who made the first of these differences: the change that wrote or deleted each key, as far as the history has it.
-pub(super) async fn changes(steps: &[Step], context: &Context) -> anyhow::Result<HashMap<Vec<u8>, KeyChange>> {
+pub(crate) async fn changes(steps: &[Step], context: &Context) -> anyhow::Result<HashMap<Vec<u8>, KeyChange>> {
     let keys = steps.iter().filter_map(|step| Some((step.key()?, step.index() > 0)));
     let newest = keys.take(AUTHORS_MAX).map(async |(key, exists)| {
         let history: History = context.client.get(Path::history(key)).await?;
@@ -71,7 +71,7 @@ pub(super) async fn changes(steps: &[Step], context: &Context) -> anyhow::Result
 }
 
 /// Fails if the client lacks a right for one of these steps, before the first of them is made.
-pub(super) async fn check_rights(steps: &[Step], context: &Context) -> anyhow::Result<()> {
+pub(crate) async fn check_rights(steps: &[Step], context: &Context) -> anyhow::Result<()> {
     // Otherwise, the server refuses nothing for want of a right.
     if context.client.get::<ModeAnswer>("/v1/acl/mode").await?.mode != Mode::On {
         return Ok(());
@@ -102,13 +102,13 @@ async fn require(rights: &[Authorization], context: &Context) -> anyhow::Result<
 }
 
 /// Makes all steps, and counts them. Returns `false` if something was changed since it was read. The steps before it are made then.
-pub(super) async fn write(steps: Vec<Step>, made: &mut usize, context: &Context) -> anyhow::Result<bool> {
+pub(crate) async fn write(steps: Vec<Step>, made: &mut usize, context: &Context) -> anyhow::Result<bool> {
     let mut puts = Vec::new();
     let mut deletions = Vec::new();
     for step in steps {
         let is_written = match step {
             Step::Rights { subject: (kind, _), before, wanted } => {
-                rights::write(kind, before, &wanted.body, context).await?
+                permissions::write(kind, before, &wanted.body, context).await?
             }
             Step::Put { key, before, value } => {
                 let index = Some(before.map_or(0, |before| before.modify_index));

@@ -1,11 +1,11 @@
 //! `konsulctl apply --init`: writes keys of the cluster into a folder.
 
 use super::{
-    folder::{Folder, MORE, Value, is_stray, read_lines, value_of},
+    directory::{Folder, MORE, Value, is_stray, read_lines, value_of},
     plan::is_of_programs,
     scope::{EMPTY_MANIFEST, MANIFEST, Scope, extended, read_manifest},
 };
-use crate::{context::Context, exit::Exit, file, keys::entries::Entry, output::counted, path::Path as ApiPath};
+use crate::{context::Context, file, keys::entries::Entry, output::counted, path::Path as ApiPath};
 use anyhow::{Context as _, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use konsul_api::{kv::KvEntry, number::to_u64};
@@ -20,7 +20,8 @@ const NAME_BYTES_MAX: usize = 255;
 
 type Keys = BTreeMap<Vec<u8>, Value>;
 
-pub(super) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &Context) -> anyhow::Result<Exit> {
+/// Returns the number of keys that were written.
+pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &Context) -> anyhow::Result<u64> {
     let name = prefix.trim_matches('/');
     let prefix = prefix_of(name);
     let manifest = manifest_with(dir, name, ignore)?;
@@ -47,9 +48,7 @@ pub(super) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
         entries.into_iter().map(|entry| (entry.name().to_vec(), Value { flags: entry.flags, bytes: entry.value }));
     let keys = keys.collect();
     write(dir, name, &keys, &manifest)?;
-    let count = to_u64(keys.len());
-    let shown = format!("{} written to {}", counted(count, "key"), dir.display());
-    context.output.result(&serde_json::json!({ "keys": count }), || shown)
+    Ok(to_u64(keys.len()))
 }
 
 /// Refuses a pattern that matches no key. With a typing error in it, the secret that it was meant for would be written into the folder.

@@ -8,10 +8,10 @@ use std::{fs, io, path::Path};
 use toml::Spanned;
 
 /// The name of the file.
-pub(super) const MANIFEST: &str = "konsul-apply.toml";
+pub(crate) const MANIFEST: &str = "konsul-apply.toml";
 
 /// The file before `--init` adds its first prefix.
-pub(super) const EMPTY_MANIFEST: &str = "\
+pub(crate) const EMPTY_MANIFEST: &str = "\
 # `konsulctl apply --prune` deletes the keys below these prefixes that have no file.
 prefixes = []
 
@@ -28,21 +28,21 @@ struct Manifest {
 
 /// The keys that a folder is responsible for.
 #[derive(Debug, Default)]
-pub(super) struct Scope {
+pub(crate) struct Scope {
     /// Sorted, and none begins with another one.
     prefixes: Vec<String>,
     ignored: Vec<Pattern>,
 }
 
 impl Scope {
-    pub(super) fn of(mut prefixes: Vec<String>) -> Self {
+    pub(crate) fn of(mut prefixes: Vec<String>) -> Self {
         prefixes.sort();
         prefixes.dedup_by(|inner, outer| inner.starts_with(outer.as_str()));
         Self { prefixes, ignored: Vec::new() }
     }
 
     /// Parses the manifest of the folder `dir`.
-    pub(super) fn parse(text: &str, dir: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn parse(text: &str, dir: &Path) -> anyhow::Result<Self> {
         let wrong = |why: String| usage(format!("{}: {why}", dir.join(MANIFEST).display()));
         let Manifest { prefixes, ignore } = toml::from_str(text).map_err(|error| wrong(error.to_string()))?;
         let prefixes = prefixes.into_inner();
@@ -68,23 +68,23 @@ impl Scope {
         Ok(scope)
     }
 
-    pub(super) fn prefixes(&self) -> &[String] {
+    pub(crate) fn prefixes(&self) -> &[String] {
         &self.prefixes
     }
 
     /// Returns the prefix that this key is below.
-    pub(super) fn owner(&self, key: &[u8]) -> Option<&str> {
+    pub(crate) fn owner(&self, key: &[u8]) -> Option<&str> {
         let after = self.prefixes.partition_point(|prefix| prefix.as_bytes() <= key);
         self.prefixes[..after].last().map(String::as_str).filter(|prefix| key.starts_with(prefix.as_bytes()))
     }
 
-    pub(super) fn ignores(&self, key: &[u8]) -> bool {
+    pub(crate) fn ignores(&self, key: &[u8]) -> bool {
         self.ignored.iter().any(|pattern| pattern.matches(&String::from_utf8_lossy(key)))
     }
 }
 
 /// Returns the text of the manifest of a folder, if it has one.
-pub(super) fn read_manifest(dir: &Path) -> anyhow::Result<Option<String>> {
+pub(crate) fn read_manifest(dir: &Path) -> anyhow::Result<Option<String>> {
     let path = dir.join(MANIFEST);
     match file::text_file(&path) {
         Ok(text) => Ok(Some(text)),
@@ -94,7 +94,7 @@ pub(super) fn read_manifest(dir: &Path) -> anyhow::Result<Option<String>> {
 }
 
 /// Adds prefixes and ignored keys to the text of a manifest, and keeps its comments.
-pub(super) fn extended(text: &str, prefixes: &[String], ignore: &[String]) -> anyhow::Result<String> {
+pub(crate) fn extended(text: &str, prefixes: &[String], ignore: &[String]) -> anyhow::Result<String> {
     let parse = |text: &str| toml::from_str::<Manifest>(text).with_context(|| format!("read {MANIFEST}"));
     let mut text = text.to_owned();
     let list = parse(&text)?.prefixes;

@@ -1,6 +1,6 @@
 //! Lets the server check what is to be written, with the parsers and limits that it uses for writes.
 
-use super::{folder::Folder, plan::Step};
+use super::{directory::Folder, plan::Step};
 use crate::{
     client::{ApiRequest, ClientError},
     context::Context,
@@ -12,19 +12,19 @@ use hyper::StatusCode;
 use serde::de::DeserializeOwned;
 use std::{cell::Cell, fmt::Display};
 
-pub(super) struct Validator<'c> {
+pub(crate) struct Validator<'c> {
     context: &'c Context,
     /// Whether the server lacks the routes, as those up to version 0.3 do.
     is_unsupported: Cell<bool>,
 }
 
 impl<'c> Validator<'c> {
-    pub(super) fn new(context: &'c Context) -> Self {
+    pub(crate) fn new(context: &'c Context) -> Self {
         Self { context, is_unsupported: Cell::new(false) }
     }
 
     /// Fails with the name `what` if the server finds a mistake. Returns `None` if the server cannot check anything.
-    pub(super) async fn ask<T: DeserializeOwned>(
+    pub(crate) async fn ask<T: DeserializeOwned>(
         &self,
         request: &ApiRequest,
         what: impl Display,
@@ -49,12 +49,12 @@ impl<'c> Validator<'c> {
     }
 
     /// Checks the longest key of a folder. A server would also refuse to read it, but without naming the file.
-    pub(super) async fn check_names(&self, folder: &Folder) -> anyhow::Result<()> {
+    pub(crate) async fn check_names(&self, folder: &Folder) -> anyhow::Result<()> {
         self.check_key(folder.keys.keys().max_by_key(|key| key.len()).map(|key| (key, 0))).await
     }
 
     /// Checks the largest value that these steps write.
-    pub(super) async fn check_values(&self, steps: &[Step]) -> anyhow::Result<()> {
+    pub(crate) async fn check_values(&self, steps: &[Step]) -> anyhow::Result<()> {
         let written = steps.iter().filter_map(|step| match step {
             Step::Put { key, value, .. } => Some((key, value.bytes.len())),
             Step::Rights { .. } | Step::Delete { .. } => None,

@@ -14,7 +14,7 @@ use std::{
 };
 
 /// The file below `kv` with the keys that cannot be files.
-pub(super) const MORE: &str = "more.ndjson";
+pub(crate) const MORE: &str = "more.ndjson";
 /// The highest possible value of `http.value_bytes_max`. A larger file is refused before it is read.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of folders that are named as compared.
@@ -26,46 +26,46 @@ const STRAY_ENDINGS: [&str; 7] = ["~", ".bak", ".orig", ".rej", ".swo", ".swp", 
 
 /// The value of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Value {
-    pub(super) bytes: Vec<u8>,
-    pub(super) flags: u64,
+pub(crate) struct Value {
+    pub(crate) bytes: Vec<u8>,
+    pub(crate) flags: u64,
 }
 
 /// The kind of the rights, `policy` or `role`, and their name. Policies come first.
-pub(super) type Subject = (&'static str, String);
+pub(crate) type Subject = (&'static str, String);
 
 /// The file of a policy or a role.
 #[derive(Debug, Clone)]
-pub(super) struct RightsFile {
-    pub(super) path: PathBuf,
-    pub(super) text: String,
+pub(crate) struct RightsFile {
+    pub(crate) path: PathBuf,
+    pub(crate) text: String,
 }
 
 /// A file that is meant for the cluster, but cannot be compared with it. It counts as a difference.
 #[derive(Debug, Clone)]
-pub(super) struct LeftOut {
-    pub(super) path: PathBuf,
-    pub(super) why: &'static str,
+pub(crate) struct LeftOut {
+    pub(crate) path: PathBuf,
+    pub(crate) why: &'static str,
 }
 
 /// The content of a folder.
 #[derive(Debug, Default)]
-pub(super) struct Folder {
+pub(crate) struct Folder {
     /// The prefixes in its manifest. Without one, the topmost directories that contain a key.
-    pub(super) scope: Scope,
-    pub(super) keys: BTreeMap<Vec<u8>, Value>,
-    pub(super) rights: BTreeMap<Subject, RightsFile>,
+    pub(crate) scope: Scope,
+    pub(crate) keys: BTreeMap<Vec<u8>, Value>,
+    pub(crate) rights: BTreeMap<Subject, RightsFile>,
     /// Files that stand for nothing.
-    pub(super) strays: Vec<PathBuf>,
-    pub(super) left_out: Vec<LeftOut>,
+    pub(crate) strays: Vec<PathBuf>,
+    pub(crate) left_out: Vec<LeftOut>,
     /// The keys and folders of keys for which stray files and links could stand.
-    pub(super) skipped_keys: HashSet<Vec<u8>>,
+    pub(crate) skipped_keys: HashSet<Vec<u8>>,
     /// The stray files and folders that are keys with `--literal`, as they were in 0.3.0, by key.
-    pub(super) literal_names: BTreeMap<Vec<u8>, PathBuf>,
+    pub(crate) literal_names: BTreeMap<Vec<u8>, PathBuf>,
     /// The values with `--literal`, for the files whose text was converted. A key with such a value does not differ.
-    pub(super) literal_values: BTreeMap<Vec<u8>, Vec<u8>>,
-    pub(super) is_literal: bool,
-    pub(super) has_manifest: bool,
+    pub(crate) literal_values: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub(crate) is_literal: bool,
+    pub(crate) has_manifest: bool,
 }
 
 /// A regular file or a folder.
@@ -76,11 +76,11 @@ struct Found {
 }
 
 impl Folder {
-    pub(super) fn read(dir: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn read(dir: &Path) -> anyhow::Result<Self> {
         Self::read_as(dir, false)
     }
 
-    pub(super) fn read_as(dir: &Path, is_literal: bool) -> anyhow::Result<Self> {
+    pub(crate) fn read_as(dir: &Path, is_literal: bool) -> anyhow::Result<Self> {
         if !dir.is_dir() {
             return Err(usage(format!("the directory {} does not exist", dir.display())));
         }
@@ -104,17 +104,17 @@ impl Folder {
         Ok(folder)
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.rights.is_empty() && self.scope.prefixes().is_empty()
     }
 
     /// Returns the keys that are below none of the prefixes. Each stands only for itself.
-    pub(super) fn single_keys(&self) -> impl Iterator<Item = &Vec<u8>> {
+    pub(crate) fn single_keys(&self) -> impl Iterator<Item = &Vec<u8>> {
         self.keys.keys().filter(|key| self.scope.owner(key).is_none())
     }
 
     /// Describes what is compared.
-    pub(super) fn compared(&self) -> String {
+    pub(crate) fn compared(&self) -> String {
         let single = self.single_keys().count();
         let shown = |prefix: &String| match prefix.as_bytes() {
             [] => "all keys".to_owned(),
@@ -129,14 +129,14 @@ impl Folder {
     }
 
     /// Whether the manifest ignores this key, or a skipped file or folder could stand for it.
-    pub(super) fn skips(&self, key: &[u8]) -> bool {
+    pub(crate) fn skips(&self, key: &[u8]) -> bool {
         let mut ends = (0..=key.len()).filter(|at| key.get(*at).is_none_or(|byte| *byte == b'/'));
         self.scope.ignores(key)
             || (!self.skipped_keys.is_empty() && ends.any(|end| self.skipped_keys.contains(&key[..end])))
     }
 
     /// Returns the stray file with the name of this key of the cluster, if it has another value. The user may have edited it to change the key.
-    pub(super) fn differing_stray(&self, key: &[u8], value: &[u8]) -> Option<LeftOut> {
+    pub(crate) fn differing_stray(&self, key: &[u8], value: &[u8]) -> Option<LeftOut> {
         let mut ends = (0..=key.len()).filter(|at| key.get(*at).is_none_or(|byte| *byte == b'/'));
         let (mut path, rest) =
             ends.find_map(|end| Some((self.literal_names.get(&key[..end])?.clone(), &key[end..])))?;
@@ -267,7 +267,7 @@ fn check_top_names(dir: &Path, has_manifest: bool) -> anyhow::Result<()> {
 }
 
 /// Whether a file or folder with this name stands for nothing.
-pub(super) fn is_stray(name: &str) -> bool {
+pub(crate) fn is_stray(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let is_autosave = name.starts_with('#') && name.ends_with('#');
     name.starts_with('.')
@@ -277,7 +277,7 @@ pub(super) fn is_stray(name: &str) -> bool {
 }
 
 /// Whether a key is part of a lock or a semaphore of Consul's clients. No session holds `.lock`, which lists the holders of a semaphore.
-pub(super) fn is_for_locking(key: &[u8], flags: u64) -> bool {
+pub(crate) fn is_for_locking(key: &[u8], flags: u64) -> bool {
     const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
     const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
     matches!(flags, LOCK_FLAGS | SEMAPHORE_FLAGS) || key.ends_with(b"/.lock")
@@ -293,7 +293,7 @@ fn read_file(path: &Path) -> anyhow::Result<Vec<u8>> {
 }
 
 /// Returns the keys of a file with one entry on each line.
-pub(super) fn read_lines(path: &Path) -> anyhow::Result<Vec<(Vec<u8>, Value)>> {
+pub(crate) fn read_lines(path: &Path) -> anyhow::Result<Vec<(Vec<u8>, Value)>> {
     let content = file::text_file(path).with_context(|| format!("read {}", path.display()))?;
     let entry_of = |line: &str| -> anyhow::Result<(Vec<u8>, Value)> {
         // The error of the parser may quote a value, which can be a secret.
@@ -315,7 +315,7 @@ pub(super) fn read_lines(path: &Path) -> anyhow::Result<Vec<(Vec<u8>, Value)>> {
 
 /// Returns the value that a file stands for: its bytes, but without the end of an only line, which editors add. Text with a byte order mark
 /// becomes UTF-8 without one.
-pub(super) fn value_of(content: Vec<u8>) -> Vec<u8> {
+pub(crate) fn value_of(content: Vec<u8>) -> Vec<u8> {
     without_line_end(as_utf8(&content).unwrap_or(content))
 }
 

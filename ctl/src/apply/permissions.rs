@@ -1,7 +1,7 @@
 //! Compares the policies and roles of a folder with those of the cluster, and writes them.
 
 use super::{
-    folder::{Folder, RightsFile},
+    directory::{Folder, RightsFile},
     plan::{KnownRights, Rights, Step},
     validate::Validator,
 };
@@ -24,7 +24,7 @@ const ROLE_MEMBERS: [&str; 9] = [
 ];
 
 /// Returns the steps for policies, and then those for roles, so that a role never lacks its policies. Fails if a file is invalid.
-pub(super) async fn plan(folder: &Folder, validator: &Validator<'_>, context: &Context) -> anyhow::Result<Vec<Step>> {
+pub(crate) async fn plan(folder: &Folder, validator: &Validator<'_>, context: &Context) -> anyhow::Result<Vec<Step>> {
     if folder.rights.is_empty() {
         return Ok(Vec::new());
     }
@@ -118,7 +118,7 @@ fn parsed_role(text: &str) -> Result<Role, String> {
 }
 
 /// Writes a policy or a role. Returns `false` if it was changed since it was read.
-pub(super) async fn write(
+pub(crate) async fn write(
     kind: &str,
     before: Option<KnownRights>,
     body: &Value,
