@@ -28,6 +28,7 @@ mod interrupt;
 mod journal;
 mod json;
 mod keys;
+mod load_generator;
 #[cfg(test)]
 #[path = "../../daemon/tests/mangled/mod.rs"]
 mod mangled;

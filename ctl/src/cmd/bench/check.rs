@@ -1,23 +1,14 @@
 //! `konsulctl bench check`: checks on every server that all acknowledged keys still exist.
 
-use super::{acked, data::Mode, link::Link};
 use crate::{
     context::Context,
     exit::Exit,
+    load_generator::{acked, check::missing, data::Mode},
     output::{self, Word},
-    server::Server,
 };
-use anyhow::{Context as _, bail};
-use futures_util::future::try_join_all;
+use anyhow::bail;
 use serde::Serialize;
-use std::{
-    path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::{Duration, Instant},
-};
+use std::{path::PathBuf, time::Instant};
 
 /// The number of missing keys that the result lists by name.
 const NAMED_MAX: usize = 10;
@@ -74,7 +65,7 @@ pub(super) async fn run(args: &Check, context: &Context) -> anyhow::Result<Exit>
         servers: Vec::new(),
     };
     for server in context.client.servers() {
-        let missing = missing(server, &keys, args, context.client.timeout()).await?;
+        let missing = missing(server, &keys, args.mode, args.clients, context.client.timeout()).await?;
         checked.missing += missing.len();
         checked.servers.push(OfServer { server: server.to_string(), missing: missing.len() });
         let room = NAMED_MAX - checked.missing_keys.len();
@@ -83,31 +74,6 @@ pub(super) async fn run(args: &Check, context: &Context) -> anyhow::Result<Exit>
     checked.seconds = (begin.elapsed().as_secs_f64() * 1000.0).round() / 1000.0;
     context.output.result(&checked, || checked.in_words())?;
     Ok(if checked.missing == 0 { Exit::Done } else { Exit::Failed })
-}
-
-/// Returns the keys that this server does not have.
-async fn missing(server: &Server, keys: &[String], args: &Check, timeout: Duration) -> anyhow::Result<Vec<usize>> {
-    // The list has one server only, so that no other server answers in its place.
-    let servers: Arc<[Server]> = Arc::from([server.clone()]);
-    let next = AtomicUsize::new(0);
-    let readers = (0..args.clients).map(|_| read(Link::new(servers.clone(), 0, timeout), keys, args.mode, &next));
-    let mut missing = try_join_all(readers).await.with_context(|| format!("read from {server}"))?.concat();
-    missing.sort_unstable();
-    Ok(missing)
-}
-
-async fn read(mut link: Link, keys: &[String], mode: Mode, next: &AtomicUsize) -> anyhow::Result<Vec<usize>> {
-    let mut missing = Vec::new();
-    loop {
-        let at = next.fetch_add(1, Ordering::Relaxed);
-        let Some(key) = keys.get(at) else { return Ok(missing) };
-        let request = format!("GET /v1/kv/{key}{} HTTP/1.1\r\nHost: konsul\r\n\r\n", mode.query());
-        match link.settled(request.as_bytes()).await? {
-            (200, _) => {}
-            (404, _) => missing.push(at),
-            (status, text) => bail!("{key}: status {status}: {text}"),
-        }
-    }
 }
 
 impl Checked {

@@ -1,50 +1,18 @@
 //! `konsulctl bench`: a closed-loop load generator for every server of this API.
 
-mod acked;
 mod check;
-mod cleanup;
-mod data;
-mod discovery;
-mod drive;
-mod link;
-mod load;
-mod report;
-mod watchers;
-mod wire;
-mod work;
 
 use crate::{
-    client::{ApiRequest, ClientError},
     cluster::leaderless,
     context::Context,
     duration,
     exit::Exit,
-    interrupt,
-    path::Path,
-    server::Server,
-};
-use acked::Acked;
-use anyhow::{Context as _, bail};
-use data::{Data, Mode};
-use discovery::BenchService;
-use drive::{Limit, Plan};
-use konsul_api::cluster::Leader;
-use load::Via;
-use report::{Report, Run, Watchers};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use std::{
-    path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
+    load_generator::{
+        Bulk, Common, Load, Loop, Watch, acked::Acked, closed_loop, data::Mode, discover, load::Via, plain_key,
+        put_once, report::Report, run_load, run_watch, work::Op,
     },
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
-use watchers::Subject;
-use work::{Op, Work};
-
-/// Number of clients that write missing keys before a read benchmark.
-const LOAD_CLIENTS: usize = 16;
+use std::{path::PathBuf, time::Duration};
 
 /// `konsulctl bench …`.
 #[derive(Debug, clap::Subcommand)]
@@ -62,7 +30,7 @@ pub(crate) enum Bench {
     /// Write random keys
     Put {
         #[command(flatten)]
-        load: Load,
+        load: LoadArgs,
         /// Write each key once, under a name that no other run uses, and record the acknowledged keys in this file, one per line
         #[arg(long, value_name = "FILE", conflicts_with = "keys")]
         acked: Option<PathBuf>,
@@ -78,24 +46,47 @@ pub(crate) enum Bench {
         write_percent: u32,
     },
     /// Read a random key, then write it if unchanged; a lost race counts as cas_conflict
-    Cas(Load),
+    Cas(LoadArgs),
     /// Read the health of a service with many instances, which the benchmark registers and removes
     Health(Instances),
     /// Change the status of checks in the catalog
     Status(Instances),
     /// Create, renew and end sessions; one operation is all three
-    Sessions(Loop),
+    Sessions(LoopArgs),
     /// Wake many blocking queries with one write; the times are those of each round's last watcher
-    Watch(Watch),
+    Watch(WatchArgs),
     /// Write many keys in bulk
-    Load(Bulk),
+    Load(BulkArgs),
     /// Read back what `put --acked` recorded, from every server
     Check(check::Check),
 }
 
+/// `konsulctl bench health` and `konsulctl bench status`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Instances {
+    #[command(flatten)]
+    pace: LoopArgs,
+    /// Number of instances of the service, each on its own host
+    #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    instances: u64,
+    /// Consistency of the reads
+    #[arg(long, value_enum, default_value_t = Mode::Leader)]
+    mode: Mode,
+}
+
+/// `konsulctl bench get`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Reads {
+    #[command(flatten)]
+    load: LoadArgs,
+    /// Consistency of the reads
+    #[arg(long, value_enum, default_value_t = Mode::Leader)]
+    mode: Mode,
+}
+
 /// Options of every benchmark.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Common {
+pub(crate) struct CommonArgs {
     /// Size of a value in bytes
     #[arg(long, default_value_t = 256, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(0..=524_288))]
     value_size: u32,
@@ -113,11 +104,23 @@ pub(crate) struct Common {
     keep: bool,
 }
 
+impl CommonArgs {
+    fn options(&self) -> Common {
+        Common {
+            value_size: self.value_size,
+            prefix: self.prefix.clone(),
+            spread: self.spread,
+            leader_only: self.leader_only,
+            keep: self.keep,
+        }
+    }
+}
+
 /// Options of the closed loops.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Load {
+pub(crate) struct LoadArgs {
     #[command(flatten)]
-    common: Common,
+    common: CommonArgs,
     /// Number of clients, each with one request at a time
     #[arg(long, default_value_t = 64, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     clients: u32,
@@ -138,9 +141,23 @@ pub(crate) struct Load {
     rate: Option<u32>,
 }
 
+impl LoadArgs {
+    fn options(&self) -> Load {
+        Load {
+            common: self.common.options(),
+            clients: self.clients,
+            duration: self.duration,
+            requests: self.requests,
+            keys: self.keys,
+            warmup: self.warmup,
+            rate: self.rate,
+        }
+    }
+}
+
 /// Options of the closed loops about services and sessions.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Loop {
+pub(crate) struct LoopArgs {
     /// Number of clients, each with one request at a time
     #[arg(long, default_value_t = 64, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     clients: u32,
@@ -155,34 +172,17 @@ pub(crate) struct Loop {
     spread: bool,
 }
 
-/// `konsulctl bench health` and `konsulctl bench status`.
-#[derive(Debug, clap::Args)]
-pub(crate) struct Instances {
-    #[command(flatten)]
-    pace: Loop,
-    /// Number of instances of the service, each on its own host
-    #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100_000))]
-    instances: u64,
-    /// Consistency of the reads
-    #[arg(long, value_enum, default_value_t = Mode::Leader)]
-    mode: Mode,
-}
-
-/// `konsulctl bench get`.
-#[derive(Debug, clap::Args)]
-pub(crate) struct Reads {
-    #[command(flatten)]
-    load: Load,
-    /// Consistency of the reads
-    #[arg(long, value_enum, default_value_t = Mode::Leader)]
-    mode: Mode,
+impl LoopArgs {
+    fn options(&self) -> Loop {
+        Loop { clients: self.clients, duration: self.duration, warmup: self.warmup, spread: self.spread }
+    }
 }
 
 /// `konsulctl bench watch`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Watch {
+pub(crate) struct WatchArgs {
     #[command(flatten)]
-    common: Common,
+    common: CommonArgs,
     /// Number of blocking queries, each on its own connection
     #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     watchers: u32,
@@ -197,11 +197,23 @@ pub(crate) struct Watch {
     settle: Duration,
 }
 
+impl WatchArgs {
+    fn options(&self) -> Watch {
+        Watch {
+            common: self.common.options(),
+            watchers: self.watchers,
+            rounds: self.rounds,
+            service: self.service,
+            settle: self.settle,
+        }
+    }
+}
+
 /// `konsulctl bench load`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Bulk {
+pub(crate) struct BulkArgs {
     #[command(flatten)]
-    common: Common,
+    common: CommonArgs,
     /// Number of keys
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=99_999_999))]
     keys: u64,
@@ -213,161 +225,38 @@ pub(crate) struct Bulk {
     via: Via,
 }
 
-/// Accepts a key or a prefix that needs no percent-encoding, because encoding would cost time in the measured loop.
-fn plain_key(text: &str) -> Result<String, String> {
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_' | '~' | '/');
-    if text.chars().all(plain) { Ok(text.to_owned()) } else { Err("only letters, digits and - . _ ~ /".to_owned()) }
+impl BulkArgs {
+    fn options(&self) -> Bulk {
+        Bulk { common: self.common.options(), keys: self.keys, clients: self.clients, via: self.via }
+    }
 }
 
 pub(crate) async fn run(bench: Bench, context: &Context) -> anyhow::Result<Exit> {
     // The benchmark clients have their own connections, which do not check for a Consul agent.
     context.client.refuse_consul().await?;
-    match bench {
-        Bench::Put { load, acked: None } => closed_loop("put", Op::Put, &load, None, context).await,
-        Bench::Put { load, acked: Some(path) } => put_once(&load, Acked::create(&path)?, context).await,
-        Bench::Get(reads) => closed_loop("get", Op::Get(reads.mode), &reads.load, Some(reads.mode), context).await,
+    let report = match bench {
+        Bench::Put { load, acked: None } => closed_loop("put", Op::Put, &load.options(), None, context).await,
+        Bench::Put { load, acked: Some(path) } => put_once(&load.options(), Acked::create(&path)?, context).await,
+        Bench::Get(reads) => {
+            closed_loop("get", Op::Get(reads.mode), &reads.load.options(), Some(reads.mode), context).await
+        }
         Bench::Mixed { reads, write_percent } => {
             let op = Op::Mixed { mode: reads.mode, write_percent: u64::from(write_percent) };
-            closed_loop("mixed", op, &reads.load, Some(reads.mode), context).await
+            closed_loop("mixed", op, &reads.load.options(), Some(reads.mode), context).await
         }
-        Bench::Cas(load) => closed_loop("cas", Op::Cas, &load, None, context).await,
+        Bench::Cas(load) => closed_loop("cas", Op::Cas, &load.options(), None, context).await,
         Bench::Health(Instances { pace, instances, mode }) => {
-            discover("health", Op::Health(mode), pace, instances, context).await
+            discover("health", Op::Health(mode), pace.options(), instances, context).await
         }
         Bench::Status(Instances { pace, instances, .. }) => {
-            discover("status", Op::Status, pace, instances, context).await
+            discover("status", Op::Status, pace.options(), instances, context).await
         }
-        Bench::Sessions(pace) => discover("sessions", Op::Session, pace, 0, context).await,
-        Bench::Watch(watch) => run_watch(&watch, context).await,
-        Bench::Load(bulk) => run_load(&bulk, context).await,
-        Bench::Check(check) => check::run(&check, context).await,
-    }
-}
-
-async fn closed_loop(
-    name: &'static str,
-    op: Op,
-    load: &Load,
-    mode: Option<Mode>,
-    context: &Context,
-) -> anyhow::Result<Exit> {
-    let data = data(&load.common, load.keys)?;
-    let plan = loop_plan(load, context).await?;
-    let measured = async {
-        if mode.is_some() {
-            fill(&plan, &data, context).await?;
-        }
-        let works = (1..=u64::from(load.clients)).map(|seed| Work::new(op, data.clone(), seed)).collect();
-        drive::run(&plan, works, None).await
+        Bench::Sessions(pace) => discover("sessions", Op::Session, pace.options(), 0, context).await,
+        Bench::Watch(watch) => run_watch(&watch.options(), context).await,
+        Bench::Load(bulk) => return load_keys(&bulk.options(), context).await,
+        Bench::Check(check) => return check::run(&check, context).await,
     };
-    let measured = tidily(measured, &load.common, &data, &plan, context).await?;
-    finish(&measured.report(name, mode, &load.run(load.keys, measured.took)), context).await
-}
-
-async fn discover(name: &'static str, op: Op, pace: Loop, instances: u64, context: &Context) -> anyhow::Result<Exit> {
-    let Loop { clients, duration, warmup, spread } = pace;
-    let common = Common { value_size: 0, prefix: "bench/".to_owned(), spread, leader_only: false, keep: false };
-    let load = Load { common, clients, duration, requests: None, keys: instances, warmup, rate: None };
-    let plan = loop_plan(&load, context).await?;
-    let data = data(&load.common, instances)?;
-    let fleet = BenchService::of(&data);
-    let measured = with_fleet(&plan, &fleet, async {
-        let works = (1..=u64::from(clients)).map(|seed| Work::new(op, data.clone(), seed)).collect();
-        drive::run(&plan, works, None).await
-    });
-    let measured = measured.await?;
-    finish(&measured.report(name, None, &load.run(instances, measured.took)), context).await
-}
-
-/// Registers instances of a service, measures with them, and removes them, also after Ctrl-C.
-async fn with_fleet<T>(
-    plan: &Plan,
-    fleet: &BenchService,
-    measured: impl Future<Output = anyhow::Result<T>>,
-) -> anyhow::Result<T> {
-    let mut links = drive::connect(plan, 1).await?;
-    let link = links.first_mut().context("a connection")?;
-    if fleet.instances > 0 && fleet.is_taken(link).await? {
-        bail!("the service {} exists already, maybe from an interrupted run; deregister it first", fleet.name);
-    }
-    let work = async {
-        fleet.register(link).await?;
-        measured.await
-    };
-    let result = interrupt::fails(Box::pin(work)).await;
-    let mut links = drive::connect(plan, 1).await?;
-    fleet.remove(links.first_mut().context("a connection")?).await?;
-    result
-}
-
-/// Measures, and removes the keys of the run, also if the run fails or is interrupted.
-async fn tidily<T>(
-    measured: impl Future<Output = anyhow::Result<T>>,
-    common: &Common,
-    data: &Data,
-    plan: &Plan,
-    context: &Context,
-) -> anyhow::Result<T> {
-    let is_temporary = cleanup::look(data, common.keep, context).await?;
-    let result = interrupt::fails(Box::pin(measured)).await;
-    if is_temporary {
-        cleanup::remove(plan, data, context).await;
-    }
-    result
-}
-
-/// Writes keys with names that only this run uses, so that a key found later was written by this run and not by an earlier one.
-async fn put_once(load: &Load, acked: Acked, context: &Context) -> anyhow::Result<Exit> {
-    let plan = loop_plan(load, context).await?;
-    let run = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock is before 1970")?.as_nanos();
-    let mut data = data(&load.common, 0)?;
-    // The keys are kept, because `bench check` reads them.
-    cleanup::look(&data, true, context).await?;
-    data.prefix.push_str(&format!("{run:x}/"));
-    let next = Arc::new(AtomicU64::new(0));
-    let works =
-        (1..=u64::from(load.clients)).map(|seed| Work::new(Op::PutOnce, data.clone(), seed).counting(next.clone()));
-    let measured = drive::run(&plan, works.collect(), Some(acked)).await?;
-    finish(&measured.report("put", None, &load.run(next.load(Ordering::Relaxed), measured.took)), context).await
-}
-
-/// Returns the parameters of a closed loop, after raising the file limit for its connections.
-async fn loop_plan(load: &Load, context: &Context) -> anyhow::Result<Plan> {
-    raise_file_limit(usize::try_from(load.clients).context("--clients")?)?;
-    let limit = load.requests.map_or(Limit::Time(load.duration), Limit::Requests);
-    let every = load.rate.map(|rate| Duration::from_secs(1) * load.clients / rate);
-    Ok(Plan { warmup: load.warmup, limit, every, ..plan(&load.common, context).await? })
-}
-
-impl Load {
-    fn run(&self, keys: u64, took: Duration) -> Run {
-        Run { clients: self.clients, value_size: self.common.value_size, keys, took }
-    }
-}
-
-async fn run_watch(watch: &Watch, context: &Context) -> anyhow::Result<Exit> {
-    let watchers = usize::try_from(watch.watchers).context("--watchers")?;
-    raise_file_limit(watchers)?;
-    let data = data(&watch.common, 1)?;
-    let plan = plan(&watch.common, context).await?;
-    let measured = if watch.service {
-        let fleet = BenchService::of(&data);
-        let subject = Subject::Service(fleet.clone());
-        with_fleet(&plan, &fleet, watchers::run(&plan, &subject, watchers, watch.rounds, watch.settle)).await?
-    } else {
-        let subject = Subject::Key(data.clone());
-        let measured = watchers::run(&plan, &subject, watchers, watch.rounds, watch.settle);
-        tidily(measured, &watch.common, &data, &plan, context).await?
-    };
-    let value_size = watch.common.value_size;
-    let run = Run { clients: watch.watchers, value_size, keys: 1, took: measured.took };
-    let mut report = measured.all.report("watch", None, &run);
-    report.watchers = Some(Watchers {
-        watchers: watch.watchers,
-        each_p50_us: measured.each.micros_at(0.5),
-        each_p99_us: measured.each.micros_at(0.99),
-    });
-    finish(&report, context).await
+    finish(&report?, context).await
 }
 
 /// Prints the report. A run without a successful operation has failed.
@@ -380,89 +269,13 @@ async fn finish(report: &Report, context: &Context) -> anyhow::Result<Exit> {
     })
 }
 
-async fn run_load(bulk: &Bulk, context: &Context) -> anyhow::Result<Exit> {
-    let data = data(&bulk.common, bulk.keys)?;
-    let clients = usize::try_from(bulk.clients).context("--clients")?;
-    raise_file_limit(clients)?;
-    let plan = plan(&bulk.common, context).await?;
-    let links = drive::connect(&plan, clients).await?;
-    let bar = context.output.progress(Some(bulk.keys * u64::from(bulk.common.value_size)));
-    let begin = Instant::now();
-    load::run(links, &data, bulk.via, &bar).await?;
-    bar.finish_and_clear();
-    let seconds = begin.elapsed().as_secs_f64();
+async fn load_keys(bulk: &Bulk, context: &Context) -> anyhow::Result<Exit> {
+    let seconds = run_load(bulk, context).await?.as_secs_f64();
     let told = serde_json::json!({
         "op": "load", "keys": bulk.keys, "value_size": bulk.common.value_size, "seconds": seconds,
     });
     context.output.result(&told, || format!("{} keys written in {seconds:.3} s", bulk.keys))?;
-    let prefix = &data.prefix;
+    let prefix = &bulk.common.prefix;
     context.output.note(&format!("They stay until `konsulctl kv delete {prefix} --recurse`."));
     Ok(Exit::Done)
-}
-
-/// Writes the keys that reads need, unless the last one exists.
-async fn fill(plan: &Plan, data: &Data, context: &Context) -> anyhow::Result<()> {
-    let last = ApiRequest::get(Path::kv(&data.key(data.keys - 1)));
-    if context.client.send(&last).await?.status.is_success() {
-        return Ok(());
-    }
-    context.output.note(&format!("writing {} keys first", data.keys));
-    let links = drive::connect(plan, LOAD_CLIENTS).await?;
-    let bar = context.output.progress(None);
-    load::run(links, data, Via::Txn, &bar).await?;
-    bar.finish_and_clear();
-    Ok(())
-}
-
-fn data(common: &Common, keys: u64) -> anyhow::Result<Data> {
-    let value_bytes = usize::try_from(common.value_size).context("--value-size")?;
-    Ok(Data { prefix: common.prefix.clone(), keys, value_bytes })
-}
-
-/// Returns the parameters that all benchmarks share, without warm-up and limit.
-async fn plan(common: &Common, context: &Context) -> anyhow::Result<Plan> {
-    let mut servers = context.client.servers().to_vec();
-    if common.leader_only
-        && let Some(leader) = leader(context).await?
-    {
-        servers.retain(|s| *s != leader);
-        servers.insert(0, leader);
-    }
-    Ok(Plan {
-        servers: Arc::from(servers),
-        spread: common.spread,
-        timeout: context.client.timeout(),
-        warmup: Duration::ZERO,
-        limit: Limit::Requests(0),
-        every: None,
-    })
-}
-
-/// Returns the address of the leader, if the server reports one.
-async fn leader(context: &Context) -> anyhow::Result<Option<Server>> {
-    let leader: Option<Leader> = match context.client.get("/v1/cluster/leader").await {
-        Ok(leader) => leader,
-        // The server is not Konsul, and does not know this path.
-        Err(ClientError::Status { .. }) => return Ok(None),
-        Err(e) => return Err(e.into()),
-    };
-    let Some(leader) = leader else {
-        bail!("--leader-only: the cluster has no leader; see `konsulctl cluster status`")
-    };
-    let server = leader.http.parse().map_err(|e| anyhow::anyhow!("the leader's address: {e}"))?;
-    Ok(Some(server))
-}
-
-/// Raises the limit of open files as far as the system allows, and prints a note if it is still too low: each connection is a file.
-fn raise_file_limit(connections: usize) -> anyhow::Result<()> {
-    let wanted = u64::try_from(connections).context("connections")? + 64;
-    let limit = getrlimit(Resource::Nofile);
-    if limit.current.is_none_or(|current| current >= wanted) {
-        return Ok(());
-    }
-    if limit.maximum.is_some_and(|maximum| maximum < wanted) {
-        bail!("{connections} connections need a limit of {wanted} open files; raise it with `ulimit -Hn`");
-    }
-    let raised = Rlimit { current: Some(wanted), maximum: limit.maximum };
-    setrlimit(Resource::Nofile, raised).context("raise the limit of open files")
 }

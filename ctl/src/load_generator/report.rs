@@ -11,18 +11,18 @@ use std::{collections::BTreeMap, time::Duration};
 const MICROS_MAX: u64 = 600_000_000;
 
 /// Counts operations.
-pub(super) struct Recorder {
+pub(crate) struct Recorder {
     micros: Histogram<u64>,
     errors: BTreeMap<Failure, u64>,
 }
 
 impl Recorder {
-    pub(super) fn new() -> anyhow::Result<Self> {
+    pub(crate) fn new() -> anyhow::Result<Self> {
         let micros = Histogram::new_with_bounds(1, MICROS_MAX, 3).context("make a histogram")?;
         Ok(Self { micros, errors: BTreeMap::new() })
     }
 
-    pub(super) fn record(&mut self, took: Duration, outcome: Result<(), Failure>) {
+    pub(crate) fn record(&mut self, took: Duration, outcome: Result<(), Failure>) {
         match outcome {
             Ok(()) => self.micros.saturating_record(u64::try_from(took.as_micros()).unwrap_or(MICROS_MAX)),
             Err(failure) => *self.errors.entry(failure).or_default() += 1,
@@ -30,11 +30,11 @@ impl Recorder {
     }
 
     /// Returns the value at a quantile, in microseconds.
-    pub(super) fn micros_at(&self, quantile: f64) -> u64 {
+    pub(crate) fn micros_at(&self, quantile: f64) -> u64 {
         if self.micros.is_empty() { 0 } else { self.micros.value_at_quantile(quantile) }
     }
 
-    pub(super) fn report(&self, op: &'static str, mode: Option<Mode>, run: &Run) -> Report {
+    pub(crate) fn report(&self, op: &'static str, mode: Option<Mode>, run: &Run) -> Report {
         let ops = self.micros.len();
         Report {
             op,
@@ -66,33 +66,33 @@ fn per_second(ops: u64, took: Duration) -> u64 {
 }
 
 /// The parameters of a run that the report repeats.
-pub(super) struct Run {
-    pub(super) clients: u32,
-    pub(super) value_size: u32,
-    pub(super) keys: u64,
-    pub(super) took: Duration,
+pub(crate) struct Run {
+    pub(crate) clients: u32,
+    pub(crate) value_size: u32,
+    pub(crate) keys: u64,
+    pub(crate) took: Duration,
 }
 
 /// The result, as `--json` prints it.
 #[derive(Debug, Serialize)]
-pub(super) struct Report {
+pub(crate) struct Report {
     op: &'static str,
     mode: Option<Mode>,
     clients: u32,
     value_size: u32,
     keys: u64,
     seconds: f64,
-    pub(super) ops: u64,
+    pub(crate) ops: u64,
     ops_per_s: u64,
     errors: BTreeMap<String, u64>,
     #[serde(flatten)]
     latencies: Latencies,
     /// The longest time without a successful operation. Only for closed loops.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) longest_gap_ms: Option<u64>,
+    pub(crate) longest_gap_ms: Option<u64>,
     /// The times of the individual watchers. Only for `bench watch`.
     #[serde(flatten)]
-    pub(super) watchers: Option<Watchers>,
+    pub(crate) watchers: Option<Watchers>,
 }
 
 /// The latencies of the operations.
@@ -107,14 +107,14 @@ struct Latencies {
 
 /// The times of individual watchers. The report's own latencies are those of the last watcher of each round.
 #[derive(Debug, Serialize)]
-pub(super) struct Watchers {
-    pub(super) watchers: u32,
-    pub(super) each_p50_us: u64,
-    pub(super) each_p99_us: u64,
+pub(crate) struct Watchers {
+    pub(crate) watchers: u32,
+    pub(crate) each_p50_us: u64,
+    pub(crate) each_p99_us: u64,
 }
 
 impl Report {
-    pub(super) fn in_words(&self) -> String {
+    pub(crate) fn in_words(&self) -> String {
         let errors: Vec<String> = self.errors.iter().map(|(kind, n)| format!("{kind} {n}")).collect();
         let mode = self.mode.map_or_else(String::new, |mode| format!(", {} reads", Word(mode)));
         let mut pairs = vec![

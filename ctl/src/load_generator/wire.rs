@@ -16,7 +16,7 @@ const HEADERS_MAX: usize = 48;
 const BUFFER_BYTES: usize = 8 * 1024;
 
 /// An open connection.
-pub(super) struct Wire {
+pub(crate) struct Wire {
     stream: Stream,
     /// Bytes read from the server, of which the first `filled` are valid.
     input: Vec<u8>,
@@ -26,15 +26,15 @@ pub(super) struct Wire {
     timeout: Duration,
     /// Whether another request may be sent. It is false between a request and the end of its reply, whose bytes would otherwise be read as
     /// the next reply.
-    pub(super) is_reusable: bool,
+    pub(crate) is_reusable: bool,
 }
 
 /// A complete reply.
-pub(super) struct Reply<'a> {
-    pub(super) status: u16,
+pub(crate) struct Reply<'a> {
+    pub(crate) status: u16,
     /// `X-Consul-Index`.
-    pub(super) index: Option<u64>,
-    pub(super) body: &'a [u8],
+    pub(crate) index: Option<u64>,
+    pub(crate) body: &'a [u8],
 }
 
 /// The parsed head of a reply.
@@ -53,7 +53,7 @@ enum Length {
 }
 
 /// Returns a request that writes.
-pub(super) fn put(path: &str, body: &[u8]) -> Vec<u8> {
+pub(crate) fn put(path: &str, body: &[u8]) -> Vec<u8> {
     let head = format!("PUT {path} HTTP/1.1\r\nHost: konsul\r\nContent-Length: {}\r\n\r\n", body.len());
     [head.as_bytes(), body].concat()
 }
@@ -67,7 +67,7 @@ fn with_token(request: &[u8]) -> Cow<'_, [u8]> {
 }
 
 impl Wire {
-    pub(super) async fn connect(server: &Server, timeout: Duration) -> Result<Self, Failure> {
+    pub(crate) async fn connect(server: &Server, timeout: Duration) -> Result<Self, Failure> {
         let connected = time::timeout(timeout, server.connect()).await.map_err(|_| Failure::Timeout)?;
         let stream = connected.map_err(|_| Failure::Connect)?;
         let input = vec![0; BUFFER_BYTES];
@@ -75,7 +75,7 @@ impl Wire {
     }
 
     /// Sends a request. Its reply must be received before the next request is sent.
-    pub(super) async fn send(&mut self, request: &[u8]) -> Result<(), Failure> {
+    pub(crate) async fn send(&mut self, request: &[u8]) -> Result<(), Failure> {
         self.filled = 0;
         self.is_reusable = false;
         let request = with_token(request);
@@ -87,7 +87,7 @@ impl Wire {
     }
 
     /// Receives the reply to the last request. `extra` is added to the timeout.
-    pub(super) async fn receive(&mut self, extra: Duration) -> Result<Reply<'_>, Failure> {
+    pub(crate) async fn receive(&mut self, extra: Duration) -> Result<Reply<'_>, Failure> {
         let patience = self.timeout + extra;
         let head = time::timeout(patience, self.whole()).await.map_err(|_| Failure::Timeout)??;
         self.is_reusable = !head.is_last;

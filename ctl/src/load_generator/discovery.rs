@@ -11,22 +11,22 @@ use anyhow::bail;
 
 /// The service instances of a run: one on each host.
 #[derive(Debug, Clone)]
-pub(super) struct BenchService {
+pub(crate) struct BenchService {
     /// The name of the service, and the prefix of the names of the hosts.
-    pub(super) name: String,
-    pub(super) instances: u64,
+    pub(crate) name: String,
+    pub(crate) instances: u64,
 }
 
 impl BenchService {
     /// Derives the name from the key prefix: `bench/` becomes the service `bench`.
-    pub(super) fn of(data: &Data) -> Self {
+    pub(crate) fn of(data: &Data) -> Self {
         let name: String = data.prefix.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect();
         let name = name.trim_matches('-').to_owned();
         Self { name: if name.is_empty() { "bench".to_owned() } else { name }, instances: data.keys }
     }
 
     /// Returns whether the service already exists. The benchmark must not change such a service.
-    pub(super) async fn is_taken(&self, link: &mut Link) -> anyhow::Result<bool> {
+    pub(crate) async fn is_taken(&self, link: &mut Link) -> anyhow::Result<bool> {
         let request = format!("GET /v1/catalog/service/{} HTTP/1.1\r\nHost: konsul\r\n\r\n", self.name);
         let reply = link.exchange(request.as_bytes()).await?;
         if reply.status != 200 {
@@ -40,7 +40,7 @@ impl BenchService {
         Ok(!matches!(reply.body.trim_ascii(), b"[]" | b"null"))
     }
 
-    pub(super) async fn register(&self, link: &mut Link) -> anyhow::Result<()> {
+    pub(crate) async fn register(&self, link: &mut Link) -> anyhow::Result<()> {
         let name = &self.name;
         for n in 0..self.instances {
             let body = format!(
@@ -53,7 +53,7 @@ impl BenchService {
         Ok(())
     }
 
-    pub(super) async fn remove(&self, link: &mut Link) -> anyhow::Result<()> {
+    pub(crate) async fn remove(&self, link: &mut Link) -> anyhow::Result<()> {
         for n in 0..self.instances {
             self.settle(link, "deregister", &format!("{{\"Node\":\"{}-{n:05}\"}}", self.name)).await?;
         }
@@ -66,7 +66,7 @@ impl BenchService {
     }
 
     /// Returns a request that changes the first instance: the output of its check is new each time.
-    pub(super) fn change(&self, random: &mut Random) -> Vec<u8> {
+    pub(crate) fn change(&self, random: &mut Random) -> Vec<u8> {
         let name = &self.name;
         let check = format!(
             "{{\"CheckID\":\"{name}\",\"Name\":\"{name}\",\"ServiceID\":\"{name}\",\"Status\":\"passing\",\"Output\":\"{:x}\"}}",
@@ -77,7 +77,7 @@ impl BenchService {
     }
 
     /// Returns a request that reports the status of the check of one instance.
-    pub(super) fn report(&self, n: u64, status: &str) -> Vec<u8> {
+    pub(crate) fn report(&self, n: u64, status: &str) -> Vec<u8> {
         let (name, check) = (&self.name, self.check(status));
         let body = format!("{{\"Node\":\"{name}-{n:05}\",\"SkipNodeUpdate\":true,\"Check\":{check}}}");
         put("/v1/catalog/register", body.as_bytes())
@@ -90,7 +90,7 @@ impl BenchService {
 }
 
 /// Creates a session, renews it, and ends it.
-pub(super) async fn session(link: &mut Link) -> Result<(), Failure> {
+pub(crate) async fn session(link: &mut Link) -> Result<(), Failure> {
     let create = put("/v1/session/create", b"{\"NodeChecks\":[],\"LockDelay\":\"0s\",\"TTL\":\"30s\"}");
     let created = expect(link, &create).await?;
     let Some(id) = id_of(&created) else { return Err(Failure::Refused) };
@@ -101,7 +101,7 @@ pub(super) async fn session(link: &mut Link) -> Result<(), Failure> {
 }
 
 /// Sends a request, and returns the beginning of a successful answer.
-pub(super) async fn expect(link: &mut Link, request: &[u8]) -> Result<Vec<u8>, Failure> {
+pub(crate) async fn expect(link: &mut Link, request: &[u8]) -> Result<Vec<u8>, Failure> {
     let reply = link.exchange(request).await?;
     // Only small answers are parsed, and they fit into 256 bytes. The content of larger ones is not needed.
     let kept = reply.body.get(..reply.body.len().min(256)).unwrap_or_default().to_vec();

@@ -5,7 +5,7 @@ use serde::Serialize;
 /// Consistency of the reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Mode {
+pub(crate) enum Mode {
     /// The answering node's own state
     Stale,
     /// The leader's lease: the default of the API
@@ -15,7 +15,7 @@ pub(super) enum Mode {
 }
 
 impl Mode {
-    pub(super) fn query(self) -> &'static str {
+    pub(crate) fn query(self) -> &'static str {
         match self {
             Self::Stale => "?stale",
             Self::Leader => "",
@@ -26,7 +26,7 @@ impl Mode {
 
 /// The reason why an operation does not count as successful.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     #[error("connect")]
     Connect,
     #[error("closed")]
@@ -50,14 +50,14 @@ pub(super) enum Failure {
 }
 
 /// SplitMix64: good enough to spread keys, and very cheap.
-pub(super) struct Random(u64);
+pub(crate) struct Random(u64);
 
 impl Random {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    pub(super) fn next(&mut self) -> u64 {
+    pub(crate) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -68,20 +68,20 @@ impl Random {
 
 /// The keys and values of a run.
 #[derive(Debug, Clone)]
-pub(super) struct Data {
+pub(crate) struct Data {
     /// Keys are not percent-encoded, so the prefix may only contain characters that need no encoding.
-    pub(super) prefix: String,
-    pub(super) keys: u64,
-    pub(super) value_bytes: usize,
+    pub(crate) prefix: String,
+    pub(crate) keys: u64,
+    pub(crate) value_bytes: usize,
 }
 
 impl Data {
-    pub(super) fn key(&self, n: u64) -> String {
+    pub(crate) fn key(&self, n: u64) -> String {
         format!("{}{n:08}", self.prefix)
     }
 
     /// Returns random bytes, which do not compress.
-    pub(super) fn value(&self, random: &mut Random) -> Vec<u8> {
+    pub(crate) fn value(&self, random: &mut Random) -> Vec<u8> {
         let mut value = Vec::with_capacity(self.value_bytes + 8);
         while value.len() < self.value_bytes {
             value.extend_from_slice(&random.next().to_le_bytes());

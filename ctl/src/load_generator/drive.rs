@@ -24,22 +24,22 @@ use tokio::{
 
 /// The condition that ends a run.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Limit {
+pub(crate) enum Limit {
     Time(Duration),
     Requests(u64),
 }
 
 /// The parameters of a run.
-pub(super) struct Plan {
-    pub(super) servers: Arc<[Server]>,
+pub(crate) struct Plan {
+    pub(crate) servers: Arc<[Server]>,
     /// Whether client n starts with server n, instead of all clients with the first one.
-    pub(super) spread: bool,
-    pub(super) timeout: Duration,
+    pub(crate) spread: bool,
+    pub(crate) timeout: Duration,
     /// Operations in this time are not counted.
-    pub(super) warmup: Duration,
-    pub(super) limit: Limit,
+    pub(crate) warmup: Duration,
+    pub(crate) limit: Limit,
     /// The minimum interval between the starts of two operations of one client.
-    pub(super) every: Option<Duration>,
+    pub(crate) every: Option<Duration>,
 }
 
 struct Shared {
@@ -60,15 +60,15 @@ struct Tally {
 }
 
 /// The result of a run.
-pub(super) struct Measured {
+pub(crate) struct Measured {
     recorder: Recorder,
-    pub(super) took: Duration,
+    pub(crate) took: Duration,
     /// The longest time without a successful operation.
     longest_gap: Duration,
 }
 
 impl Measured {
-    pub(super) fn report(&self, op: &'static str, mode: Option<Mode>, run: &Run) -> Report {
+    pub(crate) fn report(&self, op: &'static str, mode: Option<Mode>, run: &Run) -> Report {
         let mut report = self.recorder.report(op, mode, run);
         report.longest_gap_ms = Some(millis(self.longest_gap));
         report
@@ -120,7 +120,7 @@ impl Shared {
 }
 
 /// Runs the clients: first the warm-up, then the measurement. Each key that they write is added to `acked` when it is acknowledged.
-pub(super) async fn run(plan: &Plan, works: Vec<Work>, acked: Option<Acked>) -> anyhow::Result<Measured> {
+pub(crate) async fn run(plan: &Plan, works: Vec<Work>, acked: Option<Acked>) -> anyhow::Result<Measured> {
     let links = connect(plan, works.len()).await?;
     let begin = Instant::now() + plan.warmup;
     let (end, remaining) = match plan.limit {
@@ -157,7 +157,7 @@ pub(super) async fn run(plan: &Plan, works: Vec<Work>, acked: Option<Acked>) -> 
 }
 
 /// Opens every connection before the clock starts.
-pub(super) async fn connect(plan: &Plan, count: usize) -> anyhow::Result<Vec<Link>> {
+pub(crate) async fn connect(plan: &Plan, count: usize) -> anyhow::Result<Vec<Link>> {
     let mut links = Vec::with_capacity(count);
     for n in 0..count {
         let first = if plan.spread { n } else { 0 };

@@ -25,7 +25,7 @@ const OP_BYTES: u64 = 128;
 
 /// How keys are written in bulk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Via {
+pub(crate) enum Via {
     /// PUT /v1/txn, up to 64 keys each
     Txn,
     /// PUT /v1/batch, up to 512 keys each; Konsul only
@@ -52,7 +52,7 @@ impl Via {
 }
 
 /// Writes or removes every key.
-pub(super) async fn run(links: Vec<Link>, data: &Data, via: Via, bar: &ProgressBar) -> anyhow::Result<()> {
+pub(crate) async fn run(links: Vec<Link>, data: &Data, via: Via, bar: &ProgressBar) -> anyhow::Result<()> {
     let next = AtomicU64::new(0);
     try_join_all(links.into_iter().map(|link| client(link, data, via, &next, bar))).await?;
     Ok(())

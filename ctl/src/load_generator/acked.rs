@@ -12,7 +12,7 @@ use std::{
 };
 
 /// The open file, to which keys are appended.
-pub(super) struct Acked {
+pub(crate) struct Acked {
     file: fs::File,
     path: PathBuf,
     line: Vec<u8>,
@@ -20,7 +20,7 @@ pub(super) struct Acked {
 
 impl Acked {
     /// Creates the file. The content of an earlier run is discarded.
-    pub(super) fn create(path: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn create(path: &Path) -> anyhow::Result<Self> {
         #[cfg_attr(
             not(test),
             expect(clippy::disallowed_methods, reason = "it must outlive processes, not the machine")
@@ -29,7 +29,7 @@ impl Acked {
         Ok(Self { file, path: path.to_owned(), line: Vec::new() })
     }
 
-    pub(super) fn add(&mut self, key: &str) -> anyhow::Result<()> {
+    pub(crate) fn add(&mut self, key: &str) -> anyhow::Result<()> {
         self.line.clear();
         self.line.extend_from_slice(key.as_bytes());
         self.line.push(b'\n');
@@ -38,7 +38,7 @@ impl Acked {
 }
 
 /// Returns the keys of a file. A last line without a newline was cut off while it was written, and is ignored.
-pub(super) fn keys(path: &Path) -> anyhow::Result<Vec<String>> {
+pub(crate) fn keys(path: &Path) -> anyhow::Result<Vec<String>> {
     let text = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
     let whole = text.rfind('\n').map_or("", |end| &text[..=end]);
     let mut keys = Vec::new();

@@ -16,7 +16,7 @@ const TRIES: u32 = 8;
 const BACKOFF: Duration = Duration::from_millis(250);
 
 /// Sends requests to one of several servers.
-pub(super) struct Link {
+pub(crate) struct Link {
     servers: Arc<[Server]>,
     /// Position of the current server.
     at: usize,
@@ -26,13 +26,13 @@ pub(super) struct Link {
 
 impl Link {
     /// Starts with the server `first`, modulo the number of servers.
-    pub(super) fn new(servers: Arc<[Server]>, first: usize, timeout: Duration) -> Self {
+    pub(crate) fn new(servers: Arc<[Server]>, first: usize, timeout: Duration) -> Self {
         let at = first % servers.len();
         Self { servers, at, timeout, wire: None }
     }
 
     /// Connects, unless there is a connection.
-    pub(super) async fn open(&mut self) -> Result<(), Failure> {
+    pub(crate) async fn open(&mut self) -> Result<(), Failure> {
         if self.wire.is_some() {
             return Ok(());
         }
@@ -50,14 +50,14 @@ impl Link {
     }
 
     /// Sends a request and waits for its reply.
-    pub(super) async fn exchange(&mut self, request: &[u8]) -> Result<Reply<'_>, Failure> {
+    pub(crate) async fn exchange(&mut self, request: &[u8]) -> Result<Reply<'_>, Failure> {
         self.send(request).await?;
         self.receive(Duration::ZERO).await
     }
 
     /// Sends a request and retries it while that may help, for as long as an election may take. Returns the status and, unless it is 200,
     /// the text of the first answer that a retry would not change. Only for requests that may be repeated.
-    pub(super) async fn settled(&mut self, request: &[u8]) -> anyhow::Result<(u16, String)> {
+    pub(crate) async fn settled(&mut self, request: &[u8]) -> anyhow::Result<(u16, String)> {
         let mut tries = 0;
         loop {
             tries += 1;
@@ -79,7 +79,7 @@ impl Link {
         }
     }
 
-    pub(super) async fn send(&mut self, request: &[u8]) -> Result<(), Failure> {
+    pub(crate) async fn send(&mut self, request: &[u8]) -> Result<(), Failure> {
         if self.wire.as_ref().is_some_and(|w| !w.is_reusable) {
             self.wire = None;
         }
@@ -87,7 +87,7 @@ impl Link {
         self.wire.as_mut().ok_or(Failure::Closed)?.send(request).await
     }
 
-    pub(super) async fn receive(&mut self, extra: Duration) -> Result<Reply<'_>, Failure> {
+    pub(crate) async fn receive(&mut self, extra: Duration) -> Result<Reply<'_>, Failure> {
         self.wire.as_mut().ok_or(Failure::Closed)?.receive(extra).await
     }
 }

@@ -16,16 +16,16 @@ use tokio::{task::JoinSet, time};
 const WAIT: Duration = Duration::from_secs(60);
 
 /// The result of a run.
-pub(super) struct Measured {
+pub(crate) struct Measured {
     /// The time of each round until the last watcher received its answer.
-    pub(super) all: Recorder,
+    pub(crate) all: Recorder,
     /// The time until each watcher received its answer.
-    pub(super) each: Recorder,
-    pub(super) took: Duration,
+    pub(crate) each: Recorder,
+    pub(crate) took: Duration,
 }
 
 /// Runs the rounds. `settle` is the time that the servers get to register the queries.
-pub(super) async fn run(
+pub(crate) async fn run(
     plan: &Plan,
     subject: &Subject,
     watchers: usize,
@@ -99,7 +99,7 @@ async fn answered(mut link: Link, index: u64) -> (Link, Result<Instant, Failure>
 
 /// The target of the watchers' queries.
 #[derive(Debug)]
-pub(super) enum Subject {
+pub(crate) enum Subject {
     /// The first key of the benchmark's data.
     Key(Data),
     /// The health of a benchmark service.

@@ -17,7 +17,7 @@ use std::{
 
 /// The kind of operation.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Op {
+pub(crate) enum Op {
     Put,
     /// Write the keys in order, each once.
     PutOnce,
@@ -37,7 +37,7 @@ pub(super) enum Op {
 }
 
 /// The state of one client.
-pub(super) struct Work {
+pub(crate) struct Work {
     op: Op,
     data: Data,
     random: Random,
@@ -51,7 +51,7 @@ pub(super) struct Work {
 }
 
 impl Work {
-    pub(super) fn new(op: Op, data: Data, seed: u64) -> Self {
+    pub(crate) fn new(op: Op, data: Data, seed: u64) -> Self {
         let mut random = Random::new(seed);
         let value = data.value(&mut random);
         let service = BenchService::of(&data);
@@ -59,17 +59,17 @@ impl Work {
     }
 
     /// Shares the key counter with other clients.
-    pub(super) fn counting(self, next: Arc<AtomicU64>) -> Self {
+    pub(crate) fn counting(self, next: Arc<AtomicU64>) -> Self {
         Self { next, ..self }
     }
 
     /// Returns the key of the last operation.
-    pub(super) fn key(&self) -> String {
+    pub(crate) fn key(&self) -> String {
         self.data.key(self.key)
     }
 
     /// Performs one operation.
-    pub(super) async fn step(&mut self, link: &mut Link) -> Result<(), Failure> {
+    pub(crate) async fn step(&mut self, link: &mut Link) -> Result<(), Failure> {
         let key = match self.op {
             Op::PutOnce => self.next.fetch_add(1, Ordering::Relaxed),
             Op::Put | Op::Get(_) | Op::Mixed { .. } | Op::Cas => self.random.next() % self.data.keys,

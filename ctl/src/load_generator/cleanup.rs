@@ -12,7 +12,7 @@ use indicatif::ProgressBar;
 const CLIENTS: usize = 16;
 
 /// Warns if the cluster holds other data. Returns whether the keys of the run are to be removed, because the run creates all of them.
-pub(super) async fn look(data: &Data, keep: bool, context: &Context) -> Result<bool, ClientError> {
+pub(crate) async fn look(data: &Data, keep: bool, context: &Context) -> Result<bool, ClientError> {
     let top = listed("", "/", context).await?;
     let own = data.prefix.split_inclusive('/').next().unwrap_or_default();
     if top.iter().any(|key| key != own) {
@@ -44,7 +44,7 @@ async fn listed(prefix: &str, separator: &str, context: &Context) -> Result<Vec<
 }
 
 /// Removes every key of the run, by name. A key that cannot be removed is reported, and the measurement stays valid.
-pub(super) async fn remove(plan: &Plan, data: &Data, context: &Context) {
+pub(crate) async fn remove(plan: &Plan, data: &Data, context: &Context) {
     let removed = async {
         // If nothing was written, for example without a leader, there is nothing to remove.
         if !has_keys(data, context).await? {

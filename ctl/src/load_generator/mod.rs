@@ -1,0 +1,312 @@
+//! A closed-loop load generator for every server of this API.
+
+pub(crate) mod acked;
+pub(crate) mod check;
+mod cleanup;
+pub(crate) mod data;
+mod discovery;
+mod drive;
+mod link;
+pub(crate) mod load;
+pub(crate) mod report;
+mod watchers;
+mod wire;
+pub(crate) mod work;
+
+use crate::{
+    client::{ApiRequest, ClientError},
+    context::Context,
+    interrupt,
+    path::Path,
+    server::Server,
+};
+use acked::Acked;
+use anyhow::{Context as _, bail};
+use data::{Data, Mode};
+use discovery::BenchService;
+use drive::{Limit, Plan};
+use konsul_api::cluster::Leader;
+use load::Via;
+use report::{Report, Run, Watchers};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+use watchers::Subject;
+use work::{Op, Work};
+
+/// Number of clients that write missing keys before a read benchmark.
+const LOAD_CLIENTS: usize = 16;
+
+/// Options of every benchmark.
+#[derive(Debug)]
+pub(crate) struct Common {
+    pub(crate) value_size: u32,
+    pub(crate) prefix: String,
+    pub(crate) spread: bool,
+    pub(crate) leader_only: bool,
+    pub(crate) keep: bool,
+}
+
+/// Options of the closed loops.
+#[derive(Debug)]
+pub(crate) struct Load {
+    pub(crate) common: Common,
+    pub(crate) clients: u32,
+    pub(crate) duration: Duration,
+    pub(crate) requests: Option<u64>,
+    pub(crate) keys: u64,
+    pub(crate) warmup: Duration,
+    pub(crate) rate: Option<u32>,
+}
+
+/// Options of the closed loops about services and sessions.
+#[derive(Debug)]
+pub(crate) struct Loop {
+    pub(crate) clients: u32,
+    pub(crate) duration: Duration,
+    pub(crate) warmup: Duration,
+    pub(crate) spread: bool,
+}
+
+/// Options of a run with blocking queries.
+#[derive(Debug)]
+pub(crate) struct Watch {
+    pub(crate) common: Common,
+    pub(crate) watchers: u32,
+    pub(crate) rounds: u32,
+    pub(crate) service: bool,
+    pub(crate) settle: Duration,
+}
+
+/// Options of a run that only writes keys.
+#[derive(Debug)]
+pub(crate) struct Bulk {
+    pub(crate) common: Common,
+    pub(crate) keys: u64,
+    pub(crate) clients: u32,
+    pub(crate) via: Via,
+}
+
+/// Accepts a key or a prefix that needs no percent-encoding, because encoding would cost time in the measured loop.
+pub(crate) fn plain_key(text: &str) -> Result<String, String> {
+    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_' | '~' | '/');
+    if text.chars().all(plain) { Ok(text.to_owned()) } else { Err("only letters, digits and - . _ ~ /".to_owned()) }
+}
+
+pub(crate) async fn closed_loop(
+    name: &'static str,
+    op: Op,
+    load: &Load,
+    mode: Option<Mode>,
+    context: &Context,
+) -> anyhow::Result<Report> {
+    let data = data(&load.common, load.keys)?;
+    let plan = loop_plan(load, context).await?;
+    let measured = async {
+        if mode.is_some() {
+            fill(&plan, &data, context).await?;
+        }
+        let works = (1..=u64::from(load.clients)).map(|seed| Work::new(op, data.clone(), seed)).collect();
+        drive::run(&plan, works, None).await
+    };
+    let measured = tidily(measured, &load.common, &data, &plan, context).await?;
+    Ok(measured.report(name, mode, &load.run(load.keys, measured.took)))
+}
+
+pub(crate) async fn discover(
+    name: &'static str,
+    op: Op,
+    pace: Loop,
+    instances: u64,
+    context: &Context,
+) -> anyhow::Result<Report> {
+    let Loop { clients, duration, warmup, spread } = pace;
+    let common = Common { value_size: 0, prefix: "bench/".to_owned(), spread, leader_only: false, keep: false };
+    let load = Load { common, clients, duration, requests: None, keys: instances, warmup, rate: None };
+    let plan = loop_plan(&load, context).await?;
+    let data = data(&load.common, instances)?;
+    let fleet = BenchService::of(&data);
+    let measured = with_fleet(&plan, &fleet, async {
+        let works = (1..=u64::from(clients)).map(|seed| Work::new(op, data.clone(), seed)).collect();
+        drive::run(&plan, works, None).await
+    });
+    let measured = measured.await?;
+    Ok(measured.report(name, None, &load.run(instances, measured.took)))
+}
+
+/// Registers instances of a service, measures with them, and removes them, also after Ctrl-C.
+async fn with_fleet<T>(
+    plan: &Plan,
+    fleet: &BenchService,
+    measured: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let mut links = drive::connect(plan, 1).await?;
+    let link = links.first_mut().context("a connection")?;
+    if fleet.instances > 0 && fleet.is_taken(link).await? {
+        bail!("the service {} exists already, maybe from an interrupted run; deregister it first", fleet.name);
+    }
+    let work = async {
+        fleet.register(link).await?;
+        measured.await
+    };
+    let result = interrupt::fails(Box::pin(work)).await;
+    let mut links = drive::connect(plan, 1).await?;
+    fleet.remove(links.first_mut().context("a connection")?).await?;
+    result
+}
+
+/// Measures, and removes the keys of the run, also if the run fails or is interrupted.
+async fn tidily<T>(
+    measured: impl Future<Output = anyhow::Result<T>>,
+    common: &Common,
+    data: &Data,
+    plan: &Plan,
+    context: &Context,
+) -> anyhow::Result<T> {
+    let is_temporary = cleanup::look(data, common.keep, context).await?;
+    let result = interrupt::fails(Box::pin(measured)).await;
+    if is_temporary {
+        cleanup::remove(plan, data, context).await;
+    }
+    result
+}
+
+/// Writes keys with names that only this run uses, so that a key found later was written by this run and not by an earlier one.
+pub(crate) async fn put_once(load: &Load, acked: Acked, context: &Context) -> anyhow::Result<Report> {
+    let plan = loop_plan(load, context).await?;
+    let run = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock is before 1970")?.as_nanos();
+    let mut data = data(&load.common, 0)?;
+    // The keys are kept, because `bench check` reads them.
+    cleanup::look(&data, true, context).await?;
+    data.prefix.push_str(&format!("{run:x}/"));
+    let next = Arc::new(AtomicU64::new(0));
+    let works =
+        (1..=u64::from(load.clients)).map(|seed| Work::new(Op::PutOnce, data.clone(), seed).counting(next.clone()));
+    let measured = drive::run(&plan, works.collect(), Some(acked)).await?;
+    Ok(measured.report("put", None, &load.run(next.load(Ordering::Relaxed), measured.took)))
+}
+
+/// Returns the parameters of a closed loop, after raising the file limit for its connections.
+async fn loop_plan(load: &Load, context: &Context) -> anyhow::Result<Plan> {
+    raise_file_limit(usize::try_from(load.clients).context("--clients")?)?;
+    let limit = load.requests.map_or(Limit::Time(load.duration), Limit::Requests);
+    let every = load.rate.map(|rate| Duration::from_secs(1) * load.clients / rate);
+    Ok(Plan { warmup: load.warmup, limit, every, ..plan(&load.common, context).await? })
+}
+
+impl Load {
+    fn run(&self, keys: u64, took: Duration) -> Run {
+        Run { clients: self.clients, value_size: self.common.value_size, keys, took }
+    }
+}
+
+pub(crate) async fn run_watch(watch: &Watch, context: &Context) -> anyhow::Result<Report> {
+    let watchers = usize::try_from(watch.watchers).context("--watchers")?;
+    raise_file_limit(watchers)?;
+    let data = data(&watch.common, 1)?;
+    let plan = plan(&watch.common, context).await?;
+    let measured = if watch.service {
+        let fleet = BenchService::of(&data);
+        let subject = Subject::Service(fleet.clone());
+        with_fleet(&plan, &fleet, watchers::run(&plan, &subject, watchers, watch.rounds, watch.settle)).await?
+    } else {
+        let subject = Subject::Key(data.clone());
+        let measured = watchers::run(&plan, &subject, watchers, watch.rounds, watch.settle);
+        tidily(measured, &watch.common, &data, &plan, context).await?
+    };
+    let value_size = watch.common.value_size;
+    let run = Run { clients: watch.watchers, value_size, keys: 1, took: measured.took };
+    let mut report = measured.all.report("watch", None, &run);
+    report.watchers = Some(Watchers {
+        watchers: watch.watchers,
+        each_p50_us: measured.each.micros_at(0.5),
+        each_p99_us: measured.each.micros_at(0.99),
+    });
+    Ok(report)
+}
+
+/// Writes the keys, and returns the time that this took.
+pub(crate) async fn run_load(bulk: &Bulk, context: &Context) -> anyhow::Result<Duration> {
+    let data = data(&bulk.common, bulk.keys)?;
+    let clients = usize::try_from(bulk.clients).context("--clients")?;
+    raise_file_limit(clients)?;
+    let plan = plan(&bulk.common, context).await?;
+    let links = drive::connect(&plan, clients).await?;
+    let bar = context.output.progress(Some(bulk.keys * u64::from(bulk.common.value_size)));
+    let begin = Instant::now();
+    load::run(links, &data, bulk.via, &bar).await?;
+    bar.finish_and_clear();
+    Ok(begin.elapsed())
+}
+
+/// Writes the keys that reads need, unless the last one exists.
+async fn fill(plan: &Plan, data: &Data, context: &Context) -> anyhow::Result<()> {
+    let last = ApiRequest::get(Path::kv(&data.key(data.keys - 1)));
+    if context.client.send(&last).await?.status.is_success() {
+        return Ok(());
+    }
+    context.output.note(&format!("writing {} keys first", data.keys));
+    let links = drive::connect(plan, LOAD_CLIENTS).await?;
+    let bar = context.output.progress(None);
+    load::run(links, data, Via::Txn, &bar).await?;
+    bar.finish_and_clear();
+    Ok(())
+}
+
+fn data(common: &Common, keys: u64) -> anyhow::Result<Data> {
+    let value_bytes = usize::try_from(common.value_size).context("--value-size")?;
+    Ok(Data { prefix: common.prefix.clone(), keys, value_bytes })
+}
+
+/// Returns the parameters that all benchmarks share, without warm-up and limit.
+async fn plan(common: &Common, context: &Context) -> anyhow::Result<Plan> {
+    let mut servers = context.client.servers().to_vec();
+    if common.leader_only
+        && let Some(leader) = leader(context).await?
+    {
+        servers.retain(|s| *s != leader);
+        servers.insert(0, leader);
+    }
+    Ok(Plan {
+        servers: Arc::from(servers),
+        spread: common.spread,
+        timeout: context.client.timeout(),
+        warmup: Duration::ZERO,
+        limit: Limit::Requests(0),
+        every: None,
+    })
+}
+
+/// Returns the address of the leader, if the server reports one.
+async fn leader(context: &Context) -> anyhow::Result<Option<Server>> {
+    let leader: Option<Leader> = match context.client.get("/v1/cluster/leader").await {
+        Ok(leader) => leader,
+        // The server is not Konsul, and does not know this path.
+        Err(ClientError::Status { .. }) => return Ok(None),
+        Err(e) => return Err(e.into()),
+    };
+    let Some(leader) = leader else {
+        bail!("--leader-only: the cluster has no leader; see `konsulctl cluster status`")
+    };
+    let server = leader.http.parse().map_err(|e| anyhow::anyhow!("the leader's address: {e}"))?;
+    Ok(Some(server))
+}
+
+/// Raises the limit of open files as far as the system allows, and prints a note if it is still too low: each connection is a file.
+fn raise_file_limit(connections: usize) -> anyhow::Result<()> {
+    let wanted = u64::try_from(connections).context("connections")? + 64;
+    let limit = getrlimit(Resource::Nofile);
+    if limit.current.is_none_or(|current| current >= wanted) {
+        return Ok(());
+    }
+    if limit.maximum.is_some_and(|maximum| maximum < wanted) {
+        bail!("{connections} connections need a limit of {wanted} open files; raise it with `ulimit -Hn`");
+    }
+    let raised = Rlimit { current: Some(wanted), maximum: limit.maximum };
+    setrlimit(Resource::Nofile, raised).context("raise the limit of open files")
+}
