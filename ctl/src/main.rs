@@ -5,6 +5,7 @@
 mod acl;
 mod apply;
 mod args;
+mod backup;
 mod backup_conf;
 mod bearer;
 mod checksum;

@@ -2,9 +2,10 @@
 
 use super::{
     check, compare,
+    konsuld::KonsuldArgs,
     membership::{self, Change, Force},
     restart,
-    snapshot::{self as cmd_snapshot, Konsuld, Restore, RestoreHow, Save, Snapshot},
+    snapshot::{self as cmd_snapshot, Restore, RestoreHow, SaveArgs, Snapshot},
     token,
 };
 use crate::{
@@ -182,7 +183,7 @@ pub(crate) enum Whole {
         #[arg(long)]
         file: PathBuf,
         #[command(flatten)]
-        konsuld: Konsuld,
+        konsuld: KonsuldArgs,
     },
     /// Same as `konsulctl snapshot restore`
     Restore {
@@ -211,7 +212,7 @@ pub(crate) async fn run(cluster: Cluster, context: &Context) -> anyhow::Result<E
             context.show(&ApiRequest::put("/v1/cluster/snapshot").patient(SNAPSHOT), snapshot).await
         }
         Cluster::Snapshot { what: Some(Whole::Save { file, konsuld }) } => {
-            cmd_snapshot::run(Snapshot::Save(Save::to_file(file, konsuld)), context).await
+            cmd_snapshot::run(Snapshot::Save(SaveArgs::to_file(file, konsuld)), context).await
         }
         Cluster::Snapshot { what: Some(Whole::Restore { file, how }) } => {
             cmd_snapshot::run(Snapshot::Restore(Restore::of_file(file, how)), context).await

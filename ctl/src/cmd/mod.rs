@@ -13,6 +13,7 @@ pub(crate) mod discovery;
 pub(crate) mod docs;
 pub(crate) mod doctor;
 pub(crate) mod identity;
+mod konsuld;
 pub(crate) mod kv;
 pub(crate) mod lock;
 pub(crate) mod membership;

@@ -2,8 +2,17 @@
 
 use super::finding::{AS_ROOT, Finding, ok, problem, unknown, warning};
 use crate::{
+    backup::{
+        archive::age::Recipients,
+        destination::{
+            backup_index::Span,
+            location::{DEFAULT_PLACE, Location},
+            log_retention::is_nearly_full,
+            read_back::Inventory,
+        },
+    },
     backup_conf::{Access, BACKUP_OWN_COPY, BackupConf, FILE},
-    cmd::snapshot::{DEFAULT_PLACE, Inventory, Location, Recipients, Span, is_nearly_full, mistakes},
+    cmd::snapshot::mistakes,
     context::Context,
     duration::now_ms,
     output,

@@ -1,10 +1,12 @@
 //! The daemon's configuration. The doctor reads it from the daemon's program, because only that program knows the keys.
 
 use super::finding::{Finding, ok, problem};
-use crate::{cmd::snapshot::Konsuld, server::ADMIN_SOCKET};
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use crate::{backup::archive::daemon::Konsuld, server::ADMIN_SOCKET};
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 use toml::{Table, Value};
 
 const CHECK: &str = "configuration";

@@ -1,10 +1,7 @@
 //! The data of the node on this host, which the daemon's program reads.
 
 use crate::{
-    cmd::snapshot::{Konsuld, answer},
-    exit::is_unmet,
-    file::text_file,
-    precondition,
+    backup::archive::daemon::answer, cmd::konsuld::KonsuldArgs, exit::is_unmet, file::text_file, precondition,
 };
 use anyhow::Context as _;
 use konsul_api::{
@@ -26,7 +23,7 @@ pub(crate) struct Node {
     #[arg(long, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
     #[command(flatten)]
-    konsuld: Konsuld,
+    konsuld: KonsuldArgs,
 }
 
 impl Node {
@@ -38,7 +35,7 @@ impl Node {
 
     /// Returns the remaining data of a node, in this directory or in that of the configuration.
     pub(super) fn inspect(&self, dir: Option<&Path>) -> anyhow::Result<StoppedNode> {
-        answer(self.konsuld.command(self.config.as_deref()).args(["data", "inspect"]).args(dir))
+        answer(self.konsuld.options().command(self.config.as_deref()).args(["data", "inspect"]).args(dir))
     }
 
     /// Returns the data of the node on this host, or `None` if the node may be running: its data cannot be read then.
@@ -68,7 +65,7 @@ impl Node {
         let last = plan.survivor.last;
         let [id, term, index] = [plan.survivor.node_id, last.term, last.index].map(|number| number.to_string());
         let args = ["data", "recover", "--node-id", &id, "--term", &term, "--index", &index];
-        answer(self.konsuld.command(self.config.as_deref()).args(args))
+        answer(self.konsuld.options().command(self.config.as_deref()).args(args))
     }
 
     /// Asks the cluster of this token for admission. If it is granted, this node sets its data aside at its next start, and joins.
@@ -83,7 +80,7 @@ impl Node {
         // A token or a list of members fits into the buffer of the pipe.
         writer.write_all(input)?;
         drop(writer);
-        answer(self.konsuld.command(self.config.as_deref()).arg("data").args(work).stdin(reader))
+        answer(self.konsuld.options().command(self.config.as_deref()).arg("data").args(work).stdin(reader))
     }
 }
 

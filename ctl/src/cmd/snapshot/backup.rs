@@ -1,14 +1,21 @@
 //! `konsulctl snapshot backup`: saves an archive, verifies it by a trial restore, and removes old archives.
 
 use super::{
-    DEFAULT_PLACE, Identity, Konsuld, Location, Recipients,
-    prune::{self, Fate},
-    retention::Keep,
-    save::{self, Save, Saved},
-    verify::{self, Verify},
+    options::{IdentityArgs, KeepArgs, RecipientsArgs},
+    settings,
 };
 use crate::{
+    backup::{
+        destination::{
+            location::{DEFAULT_PLACE, Location},
+            prune::{self, Fate},
+            retention::Keep,
+        },
+        save::{self, Save, Saved},
+        verify::{self, Verify},
+    },
     backup_conf::{BackupConf, FILE},
+    cmd::konsuld::KonsuldArgs,
     context::Context,
     exit::{Exit, unmet, usage},
     precondition,
@@ -25,11 +32,11 @@ pub(crate) struct Backup {
     #[arg(long, value_name = "WHERE")]
     to: Option<Location>,
     #[command(flatten)]
-    recipients: Recipients,
+    recipients: RecipientsArgs,
     #[command(flatten)]
-    identity: Identity,
+    identity: IdentityArgs,
     #[command(flatten)]
-    keep: Keep,
+    keep: KeepArgs,
     /// Keep all archives
     #[arg(long, conflicts_with_all = ["keep_last", "keep_daily", "keep_weekly", "keep_monthly"])]
     keep_all: bool,
@@ -40,7 +47,7 @@ pub(crate) struct Backup {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    konsuld: Konsuld,
+    konsuld: KonsuldArgs,
 }
 
 pub(super) async fn run(backup: Backup, context: &Context) -> anyhow::Result<Exit> {
@@ -50,7 +57,7 @@ pub(super) async fn run(backup: Backup, context: &Context) -> anyhow::Result<Exi
         return Ok(Exit::Done);
     }
     let saved = backup.save(context).await?;
-    if saved.encrypted && backup.identity.is_given() {
+    if saved.encrypted && backup.identity.options().is_given() {
         backup.verify(&saved, context).await?;
     }
     if let Some(keep) = backup.rules() {
@@ -69,20 +76,20 @@ impl Backup {
 
     /// Returns the retention rules, or `None` to keep everything.
     fn rules(&self) -> Option<Keep> {
-        match (self.keep_all, self.keep.is_nothing()) {
+        match (self.keep_all, self.keep.options().is_nothing()) {
             (true, _) => None,
             // The service removes old archives there, by rules that may keep more than these.
             (false, true) if self.to().path() == Some(Path::new(DEFAULT_PLACE)) => None,
             (false, true) if Location::configured(&BackupConf::of_file()).as_ref() == Some(&self.to()) => None,
             (false, true) => Some(Keep::usual()),
-            (false, false) => Some(self.keep),
+            (false, false) => Some(self.keep.options()),
         }
     }
 
     /// Returns the id of the cluster, if a backup can be made now.
     async fn check(&self, context: &Context) -> anyhow::Result<String> {
-        let encrypted = !self.recipients.or_configured()?.is_nobody();
-        if self.identity.is_given() && !encrypted {
+        let encrypted = !self.recipients.options().or_configured()?.is_nobody();
+        if self.identity.options().is_given() && !encrypted {
             return Err(usage("--identity is only for encrypted archives: add --recipient"));
         }
         if !encrypted && self.to.is_none() && BackupConf::read().is_hidden() {
@@ -97,7 +104,7 @@ impl Backup {
         if let Some(dir) = self.to().path() {
             precondition::room(dir, self.room, "--to")?;
         }
-        self.identity.check("omit --identity")?;
+        self.identity.options().check("omit --identity")?;
         if encrypted {
             precondition::program("age", "age", "encrypts archives")?;
         }
@@ -105,7 +112,7 @@ impl Backup {
     }
 
     async fn show_plan(&self, cluster_id: &str, context: &Context) -> anyhow::Result<()> {
-        let encrypted = !self.recipients.or_configured()?.is_nobody();
+        let encrypted = !self.recipients.options().or_configured()?.is_nobody();
         let plan =
             json!({ "cluster_id": cluster_id, "to": self.to().to_string(), "verify": true, "encrypted": encrypted });
         context.output.step("plan", &plan, || {
@@ -122,8 +129,8 @@ impl Backup {
     }
 
     async fn save(&self, context: &Context) -> anyhow::Result<Saved> {
-        let save = Save::to_shelf(self.to(), self.recipients.clone(), true, self.konsuld.clone());
-        let saved = save::archive(&save, context).await?.done()?;
+        let save = Save::to_shelf(self.to(), self.recipients.options(), true, self.konsuld.options());
+        let saved = save::archive(&save, settings::check, context).await?.done()?;
         context.output.step("save", &saved, || saved.in_words())?;
         Ok(saved)
     }
@@ -131,14 +138,14 @@ impl Backup {
     /// Verifies an encrypted archive by reading it back from its destination.
     async fn verify(&self, saved: &Saved, context: &Context) -> anyhow::Result<()> {
         let file: Location = saved.file.parse().map_err(anyhow::Error::msg)?;
-        let (identity, konsuld) = (self.identity.clone(), self.konsuld.clone());
+        let (identity, konsuld) = (self.identity.options(), self.konsuld.options());
         let verify = Verify { file: Some(file), report: true, identity, konsuld, ..Verify::default() };
         let bad = || format!("{} was saved, but it cannot be restored: do not rely on it", saved.file);
         let verified = verify::archive(&verify, context).await.with_context(bad)?;
-        context.output.step("verify", &verified, || verify::in_words(&verified))
+        context.output.step("verify", &verified, || super::verify::in_words(&verified))
     }
 }
 
 fn show(fates: &[Fate], dry_run: bool, context: &Context) -> anyhow::Result<()> {
-    context.output.step("prune", &fates, || prune::in_words(fates, dry_run))
+    context.output.step("prune", &fates, || super::prune::in_words(fates, dry_run))
 }

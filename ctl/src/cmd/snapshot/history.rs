@@ -1,13 +1,14 @@
 //! `konsulctl snapshot get` and `diff`: print keys of an earlier time, and what has changed since. Only `--restore` writes to the cluster,
 //! and it uses normal writes.
 
-use super::{
-    Identity, Konsuld, Location,
-    moment::{Moment, Source},
-    restore::left_out,
-    when,
-};
+use super::{options::IdentityArgs, restore::left_out};
 use crate::{
+    backup::{
+        destination::location::Location,
+        point_in_time::{Moment, Source},
+        time_parser,
+    },
+    cmd::konsuld::KonsuldArgs,
     context::Context,
     exit::{Exit, unmet, usage},
     keys::{display, entries::Entry, writes},
@@ -25,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[group(id = "moment", required = true, multiple = false)]
 struct At {
     /// Time of the state: "2026-12-20 14:02", "14:02", "10m ago"
-    #[arg(long, value_name = "TIME", value_parser = when::parse)]
+    #[arg(long, value_name = "TIME", value_parser = time_parser::parse)]
     at: Option<u64>,
     /// State after this log entry
     #[arg(long, value_name = "INDEX", alias = "to-index")]
@@ -47,9 +48,9 @@ struct Past {
     #[arg(long, value_name = "EPOCH")]
     of_epoch: Option<u32>,
     #[command(flatten)]
-    identity: Identity,
+    identity: IdentityArgs,
     #[command(flatten)]
-    konsuld: Konsuld,
+    konsuld: KonsuldArgs,
 }
 
 /// `konsulctl snapshot get`.
@@ -79,7 +80,7 @@ pub(crate) struct Diff {
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
     /// The later time
-    #[arg(long, value_name = "TIME", default_value = "0s ago", value_parser = when::parse)]
+    #[arg(long, value_name = "TIME", default_value = "0s ago", value_parser = time_parser::parse)]
     and: u64,
 }
 
@@ -124,9 +125,10 @@ impl Past {
             of_cluster: self.of_cluster.clone(),
             of_epoch: self.of_epoch,
         };
-        let then = moment.make(Source::of(&self.place, &self.identity, &self.konsuld), context).await?;
+        let then =
+            moment.make(Source::of(&self.place, &self.identity.options(), &self.konsuld.options()), context).await?;
         context.output.note(&then.in_words());
-        Then::read(then.keys(prefix, &self.konsuld)?, then.answer.archive.cluster_id)
+        Then::read(then.keys(prefix, &self.konsuld.options())?, then.answer.archive.cluster_id)
     }
 }
 

@@ -1,59 +1,37 @@
-//! `konsulctl snapshot`: saves, verifies, inspects and restores backups. A file counts as a backup only after its bytes were read back and
-//! compared.
+//! `konsulctl snapshot`: saves, verifies, inspects and restores backups.
 
-mod age;
 mod backup;
-mod backup_index;
-mod backup_location;
-mod bucket;
-mod bundle;
-mod consul;
-mod copy_key;
-mod daemon;
-mod draft;
 mod follow;
-mod format;
 mod history;
-mod location;
-mod log;
-mod log_end;
-mod log_health;
-mod log_retention;
-mod moment;
-mod predecessor;
+mod options;
 mod prune;
-mod read_back;
 mod report;
 mod restore;
 mod restore_summary;
-mod retention;
 mod rollback;
 mod save;
-mod scheduled_node;
 mod settings;
-mod stamp;
+mod show;
 mod verify;
-mod weekly_test;
-mod when;
 
-pub(crate) use age::{Identity, Recipients};
-pub(crate) use backup_index::Span;
-pub(crate) use daemon::{Konsuld, answer};
-pub(crate) use location::{DEFAULT_PLACE, Location};
-pub(crate) use log_retention::is_nearly_full;
-pub(crate) use read_back::Inventory;
-pub(crate) use restore::{How as RestoreHow, Restore};
-pub(crate) use save::Save;
+pub(crate) use options::HowArgs as RestoreHow;
+pub(crate) use restore::Restore;
+pub(crate) use save::SaveArgs;
 pub(crate) use settings::mistakes;
 
-use crate::{context::Context, exit::Exit, journal, output};
-use age::Readable;
-use format::Format;
-use konsul_api::archive::{ArchiveFacts, BackupKind};
-use std::time::Duration;
-
-/// Timeout of building or restoring an archive. For a large state, minutes pass before the first byte of the answer.
-const PATIENCE: Duration = Duration::from_secs(1800);
+use super::konsuld::KonsuldArgs;
+use crate::{
+    backup::{
+        archive::{age::Readable, consul, daemon::Konsuld, format::Format},
+        destination::location::Location,
+    },
+    context::Context,
+    exit::Exit,
+    journal,
+};
+use konsul_api::archive::BackupKind;
+use options::IdentityArgs;
+use show::fields;
 
 /// `konsulctl snapshot …`.
 #[derive(Debug, clap::Subcommand)]
@@ -71,7 +49,7 @@ pub(crate) enum Snapshot {
                       konsulctl snapshot save --format consul backup.tgz    # in Consul's format, which Consul's tools \
                       verify"
     )]
-    Save(Save),
+    Save(SaveArgs),
     /// Back up now: save to the backup destination, test the archive, report it, and remove old archives
     #[command(after_help = "Works with any node of the cluster. Destination and recipients are those of \
                             /etc/konsul/backup.conf, unless options name others. The archive is tested before it is \
@@ -128,7 +106,7 @@ pub(crate) enum Snapshot {
                       Examples:\n  konsulctl snapshot follow --to /var/lib/konsul-backup\n  \
                       konsulctl snapshot follow --to s3://backups/konsul --every 1s"
     )]
-    Follow(follow::Follow),
+    Follow(follow::FollowArgs),
     /// Print a key, or all keys below a prefix, as they were at an earlier time
     #[command(after_help = "Examples:\n  konsulctl snapshot get /var/lib/konsul-backup app/color --at 14:02\n  \
                             konsulctl snapshot get /var/lib/konsul-backup app/ --at \"10m ago\" --restore   # writes \
@@ -150,9 +128,9 @@ pub(crate) enum Snapshot {
         /// A file written by `snapshot save`, or its address in a bucket
         file: Location,
         #[command(flatten)]
-        identity: Identity,
+        identity: IdentityArgs,
         #[command(flatten)]
-        konsuld: Konsuld,
+        konsuld: KonsuldArgs,
     },
     /// Test a saved file by restoring it into a temporary state, and compare the digest
     #[command(
@@ -164,7 +142,7 @@ pub(crate) enum Snapshot {
                             konsul-verify.timer runs on every node\n\n\
                             Exit codes: 0 good, 1 failed, 3 konsuld is missing, 4 damaged, 5 made by a newer version"
     )]
-    Verify(verify::Verify),
+    Verify(verify::VerifyArgs),
     /// Show the backup destination, the last backup and test, the period that can be restored, and what has failed
     Status,
     /// Report that a job for backups has failed on this host, or end that problem
@@ -214,45 +192,22 @@ pub(crate) async fn run(snapshot: Snapshot, context: &Context) -> anyhow::Result
         Snapshot::Diff(args) => Box::pin(history::diff(&args, context)).await,
         Snapshot::Restore(restore) => Box::pin(restore::run(restore, context)).await,
         Snapshot::Inspect { file, identity, konsuld } => {
-            inspect(&file.fetch(context).await?.decrypted(&identity)?, &konsuld, context)
+            inspect(&file.fetch(context).await?.decrypted(&identity.options())?, &konsuld.options(), context)
         }
-        Snapshot::Verify(verify) => match &verify.newest {
-            Some(place) => Box::pin(weekly_test::run(&verify, place, context)).await,
-            None => Box::pin(verify::run(&verify, context)).await,
-        },
+        Snapshot::Verify(verify) => Box::pin(verify::run(&verify, context)).await,
         Snapshot::Report(args) => report::run(&args, context).await,
         Snapshot::Status => report::status(context).await,
-        Snapshot::List { place } => backup_location::list(&place, context).await,
+        Snapshot::List { place } => show::list(&place, context).await,
         Snapshot::Prune(prune) => prune::run(&prune, context).await,
     }
 }
 
 fn inspect(archive: &Readable, konsuld: &Konsuld, context: &Context) -> anyhow::Result<Exit> {
     match archive.format()? {
-        Format::Consul => consul::show(&consul::verify(archive)?, context),
+        Format::Consul => show::consul_archive(&consul::verify(archive)?, context),
         Format::Konsul => {
             let facts = konsuld.inspect(archive)?;
             context.output.result(&facts, || fields(&facts))
         }
     }
-}
-
-/// Formats the properties of an archive for users.
-fn fields(facts: &ArchiveFacts) -> String {
-    let members = facts
-        .members
-        .iter()
-        .map(|member| if member.voter { member.name.clone() } else { format!("{} (learner)", member.name) });
-    output::fields(&[
-        ("Archive", facts.id.clone()),
-        ("Cluster", format!("{}, epoch {}", facts.cluster_id, facts.epoch)),
-        ("Datacenter", facts.maker.datacenter.clone().unwrap_or_else(|| "not recorded".to_owned())),
-        ("Index", format!("{}, term {}", facts.index, facts.term)),
-        ("Created", format!("{} by {} ({})", facts.created, facts.maker.made_by, facts.maker.version)),
-        ("Last write", if facts.until.is_empty() { "of an unknown time".to_owned() } else { facts.until.clone() }),
-        ("Members", members.collect::<Vec<_>>().join(", ")),
-        ("Keys", facts.keys.to_string()),
-        ("Digest", facts.digest.clone()),
-        ("File", format!("{} bytes, {} unpacked", facts.bytes, facts.plain_bytes)),
-    ])
 }

@@ -1,8 +1,9 @@
-//! Reports backups and their failures to the cluster, and reads these reports. The cluster decides which of them are problems.
+//! `konsulctl snapshot report` and `status`.
 
 use super::settings;
 use crate::{
-    backup_conf::{Access, BackupConf},
+    backup::report::{fail, resolve, told},
+    backup_conf::BackupConf,
     client::ApiRequest,
     cluster::host_settings::{self, BACKUP},
     context::Context,
@@ -10,25 +11,20 @@ use crate::{
     exit::Exit,
     output,
 };
-use anyhow::Context as _;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use konsul_api::{
     archive::{
-        BackupDestination, BackupDone, BackupFailure, BackupKind, BackupReport, BackupSettings, BackupStatus,
-        RestorablePeriod,
+        BackupDestination, BackupDone, BackupFailure, BackupKind, BackupSettings, BackupStatus, RestorablePeriod,
     },
     cluster::ClusterStatus,
 };
-
-/// Even if JSON escapes every character, a report with such a cause is within the limit of the server.
-const CAUSE_CHARS_MAX: usize = 500;
 
 /// `konsulctl snapshot report`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Report {
     /// The job: the daily backup (saved), the weekly test (verified), the archived log, or the settings
     #[arg(value_parser = PossibleValuesParser::new(BackupKind::ALL.map(BackupKind::word)).try_map(kind_named))]
-    pub(super) job: BackupKind,
+    pub(crate) job: BackupKind,
     /// End the problem of this job on this host, for example because the job was switched off
     #[arg(long, required_unless_present = "service_result", conflicts_with = "service_result")]
     resolved: bool,
@@ -73,80 +69,7 @@ async fn unit_failed(kind: BackupKind, result: &str, context: &Context) -> anyho
     fail(kind, &cause, context).await
 }
 
-/// Reports a backup or a test restore that has succeeded.
-pub(super) async fn tell(report: &BackupReport, context: &Context) -> anyhow::Result<()> {
-    let told = async {
-        if !(report.on_shelf && is_second_copy(context).await?) {
-            return send(report, context).await;
-        }
-        // Other hosts do not look for the newest archive here, and their failures continue.
-        send(&BackupReport { on_shelf: false, ..report.clone() }, context).await?;
-        resolve(report.kind, context).await
-    };
-    told.await.context("the operation succeeded, but the report to the cluster failed")
-}
-
-/// Returns whether this host keeps backups in addition to those of the leader.
-pub(super) async fn is_second_copy(context: &Context) -> anyhow::Result<bool> {
-    if !BackupConf::read().has_own_copy() {
-        return Ok(false);
-    }
-    let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
-    Ok(status.leader.is_none_or(|leader| leader.id != status.node.id))
-}
-
-/// Reports a failure to the answering node, which counts it. With an error, it is also a problem until the job succeeds: that suits the
-/// backup destination, but no single file. If the report fails too, the caller still prints the original failure.
-pub(super) async fn tell_failure(kind: BackupKind, error: Option<&anyhow::Error>, context: &Context) {
-    let cause = error.map(|error| format!("{error:#}")).unwrap_or_default();
-    if let Err(error) = fail(kind, &cause, context).await {
-        context.output.warn(&format!("the failure could not be reported to the node: {error:#}"));
-    }
-}
-
-pub(super) async fn fail(kind: BackupKind, cause: &str, context: &Context) -> anyhow::Result<()> {
-    let is_of_leader = matches!(kind, BackupKind::Saved | BackupKind::Verified) && !BackupConf::read().has_own_copy();
-    let cause = cause.chars().take(CAUSE_CHARS_MAX).collect();
-    send(&BackupReport { kind, failed: true, cause, on_shelf: is_of_leader, ..BackupReport::default() }, context).await
-}
-
-/// Ends the failure of a job on the answering node.
-pub(super) async fn resolve(kind: BackupKind, context: &Context) -> anyhow::Result<()> {
-    send(&BackupReport { kind, resolved: true, ..BackupReport::default() }, context).await
-}
-
-/// Returns the mistakes in the settings of this host, or `None` if it has no file with settings that this user may read.
-pub(super) fn mistakes() -> Option<Vec<String>> {
-    let conf = BackupConf::of_file();
-    (conf.access == Access::Read).then(|| settings::mistakes(&conf))
-}
-
-/// Reports a failure with these causes. An empty list ends the failure.
-pub(super) async fn tell_causes(kind: BackupKind, causes: &[String], context: &Context) -> anyhow::Result<()> {
-    if causes.is_empty() { resolve(kind, context).await } else { fail(kind, &causes.join("; "), context).await }
-}
-
-async fn send(report: &BackupReport, context: &Context) -> anyhow::Result<()> {
-    let mut told: Result<BackupStatus, _> = context.client.json(&ApiRequest::put(BACKUP).json(report)?).await;
-    // A node that still runs an earlier version knows no cause or destination, but it counts the report.
-    if told.as_ref().is_err_and(|error| error.status() == Some(400)) {
-        let plain = BackupReport { cause: String::new(), destination: None, restorable: None, ..report.clone() };
-        told = context.client.json(&ApiRequest::put(BACKUP).json(&plain)?).await;
-    }
-    Ok(told.map(drop)?)
-}
-
-/// Returns the previous reports.
-pub(super) async fn told(context: &Context) -> anyhow::Result<BackupStatus> {
-    Ok(context.client.get(BACKUP).await?)
-}
-
-/// Returns the reports that the answering node has, also without a leader.
-pub(super) async fn known_here(context: &Context) -> anyhow::Result<BackupStatus> {
-    Ok(context.client.get("/v1/cluster/backup?stale").await?)
-}
-
-pub(super) fn period_in_words(RestorablePeriod { from, until, .. }: &RestorablePeriod) -> String {
+pub(crate) fn period_in_words(RestorablePeriod { from, until, .. }: &RestorablePeriod) -> String {
     if from == until { format!("the state of {until}") } else { format!("any point in time from {from} to {until}") }
 }
 

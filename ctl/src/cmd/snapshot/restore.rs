@@ -1,24 +1,29 @@
 //! `konsulctl snapshot restore`: asks for confirmation before it replaces anything.
 
 use super::{
-    Identity, Konsuld, Location, PATIENCE, Readable, consul, daemon, fields,
-    format::Format,
-    moment::{Moment, Source},
+    options::{HowArgs, IdentityArgs, MomentArgs},
     restore_summary::{self as summary, revived},
-    save::leaderless,
+    show::fields,
 };
 use crate::{
-    client::{Answer, ApiRequest, ClientError},
+    backup::{
+        archive::{
+            age::Readable,
+            consul,
+            daemon::{self, Konsuld},
+            format::Format,
+        },
+        destination::location::Location,
+        point_in_time::Source,
+        restore::{How, Restored, replace, send, send_whole},
+    },
+    cmd::konsuld::KonsuldArgs,
     context::Context,
-    exit::{Exit, Stopped, unmet, usage},
+    exit::{Exit, usage},
     path, prompt, shell,
 };
-use anyhow::Context as _;
-use konsul_api::archive::{AclRestoreAnswer, OfflineRestoreAnswer, RestoreAnswer};
-use serde::{Serialize, de::DeserializeOwned};
+use konsul_api::archive::{AclRestoreAnswer, OfflineRestoreAnswer};
 use std::path::{Path, PathBuf};
-
-const ARCHIVE: &str = "/v1/cluster/archive";
 
 /// `konsulctl snapshot restore`.
 #[derive(Debug, clap::Args)]
@@ -27,11 +32,11 @@ pub(crate) struct Restore {
     #[arg(value_name = "FILE|WHERE")]
     file: Location,
     #[command(flatten)]
-    moment: Moment,
+    moment: MomentArgs,
     #[command(flatten)]
-    identity: Identity,
+    identity: IdentityArgs,
     #[command(flatten)]
-    how: How,
+    how: HowArgs,
     /// Restore only `policy:NAME`, `role:NAME` or `token:ACCESSOR`, and no key; may be repeated. A dry run without it lists them
     #[arg(long, value_name = "OBJECT")]
     only: Vec<String>,
@@ -42,32 +47,7 @@ pub(crate) struct Restore {
     #[arg(long, value_name = "FILE", requires = "empty_host")]
     config: Option<PathBuf>,
     #[command(flatten)]
-    konsuld: Konsuld,
-}
-
-/// How careful to be.
-#[derive(Debug, Clone, Copy, clap::Args)]
-pub(crate) struct How {
-    /// Do not ask for confirmation
-    #[arg(long)]
-    pub(super) yes: bool,
-    /// Verify everything, print what would be replaced, and change nothing
-    #[arg(long)]
-    pub(super) dry_run: bool,
-    /// Restore it even if the archive belongs to another cluster
-    #[arg(long)]
-    pub(super) allow_cluster_change: bool,
-    /// Restore its access control even if the datacenter has another name. Policies for the former name stop applying
-    #[arg(long)]
-    pub(super) allow_datacenter_change: bool,
-}
-
-impl How {
-    /// Returns the options that a suggested command repeats, each after a space. Another state needs a new confirmation.
-    pub(super) fn repeated_options(self) -> String {
-        let flags = [(self.allow_datacenter_change, " --allow-datacenter-change"), (self.dry_run, " --dry-run")];
-        flags.into_iter().filter_map(|(is_given, flag)| is_given.then_some(flag)).collect()
-    }
+    konsuld: KonsuldArgs,
 }
 
 impl Restore {
@@ -75,23 +55,23 @@ impl Restore {
     fn repeated_options(&self) -> String {
         let option = |name: &str, value: &str| format!(" --{name} {}", shell::quoted(value));
         let mut options: String = self.only.iter().map(|object| option("only", object)).collect();
-        options.extend(self.moment.of_cluster.as_ref().map(|id| option("of-cluster", id)));
+        options.extend(self.moment.options().of_cluster.as_ref().map(|id| option("of-cluster", id)));
         options.extend(self.empty_host.then_some(" --empty-host"));
         options.extend(self.config.as_ref().map(|file| option("config", &file.to_string_lossy())));
-        options + &self.how.repeated_options()
+        options + &self.how.options().repeated_options()
     }
 
     /// Returns the options of `konsulctl cluster snapshot restore`.
-    pub(crate) fn of_file(file: PathBuf, how: How) -> Self {
+    pub(crate) fn of_file(file: PathBuf, how: HowArgs) -> Self {
         Self {
             file: Location::Path(file),
-            moment: Moment::default(),
-            identity: Identity::default(),
+            moment: MomentArgs::default(),
+            identity: IdentityArgs::default(),
             how,
             only: Vec::new(),
             empty_host: false,
             config: None,
-            konsuld: Konsuld::default(),
+            konsuld: KonsuldArgs::default(),
         }
     }
 }
@@ -99,6 +79,10 @@ impl Restore {
 pub(crate) async fn run(restore: Restore, context: &Context) -> anyhow::Result<Exit> {
     let options = &restore.repeated_options();
     let Restore { file, moment, identity, how, only, empty_host, config, konsuld } = restore;
+    let moment = moment.options();
+    let identity = identity.options();
+    let how = how.options();
+    let konsuld = konsuld.options();
     let mut then = None;
     let fetched;
     let readable = if moment.is_given() || file.is_directory(context).await? {
@@ -129,14 +113,6 @@ pub(crate) async fn run(restore: Restore, context: &Context) -> anyhow::Result<E
     }
     let restored = replace(readable, how, &konsuld, context).await?;
     context.output.result(&restored, || restored.in_words(readable.name()))
-}
-
-/// The archive that replaced the state of the cluster.
-#[derive(Debug, Serialize)]
-#[serde(untagged)]
-pub(super) enum Restored {
-    Konsul(Box<RestoreAnswer>),
-    Consul(consul::Archive),
 }
 
 impl Restored {
@@ -173,23 +149,6 @@ pub(super) fn left_out(keys: u64) -> String {
         1 => "; 1 key is left out, because it existed only while a session held it".to_owned(),
         keys => format!("; {keys} keys are left out, because they existed only while a session held them"),
     }
-}
-
-/// Replaces the state of the cluster without asking for confirmation.
-pub(super) async fn replace(
-    from: &Readable,
-    how: How,
-    konsuld: &Konsuld,
-    context: &Context,
-) -> anyhow::Result<Restored> {
-    Ok(match from.format()? {
-        Format::Konsul => Restored::Konsul(Box::new(Box::pin(send_whole(from, how, konsuld, context)).await?)),
-        Format::Consul => {
-            let archive = consul::verify(from)?;
-            upload("/v1/snapshot".into(), &from.path(), archive.file_bytes, context).await?.bytes().await?;
-            Restored::Consul(archive)
-        }
-    })
 }
 
 /// Restores into an empty data directory. No confirmation is needed, because nothing is replaced.
@@ -277,66 +236,6 @@ async fn restore_acl(archive: &Readable, only: &[String], how: How, context: &Co
     }
     let answer: AclRestoreAnswer = send(path(), archive, how, context).await?;
     context.output.result(&answer, || in_words(&answer))
-}
-
-/// Sends an archive that replaces all keys. Adds the names of both datacenters, which a server before 0.5.0 does not return.
-async fn send_whole(
-    archive: &Readable,
-    how: How,
-    konsuld: &Konsuld,
-    context: &Context,
-) -> anyhow::Result<RestoreAnswer> {
-    let mut answer: RestoreAnswer = send(ARCHIVE.into(), archive, how, context).await?;
-    if answer.datacenter.is_empty() {
-        let add_names = async {
-            answer.archive.maker.datacenter = konsuld.inspect(archive)?.maker.datacenter;
-            [answer.datacenter] = context.client.get::<[String; 1]>("/v1/catalog/datacenters").await?;
-            anyhow::Ok(())
-        };
-        if let Err(error) = add_names.await {
-            context.output.warn(&format!("Note: it is unknown whether the archive is of this datacenter: {error:#}"));
-        }
-    }
-    Ok(answer)
-}
-
-async fn send<T: DeserializeOwned>(
-    path: path::Path,
-    archive: &Readable,
-    how: How,
-    context: &Context,
-) -> anyhow::Result<T> {
-    let path = path
-        .flag("dry-run", how.dry_run)
-        .flag("allow-cluster-change", how.allow_cluster_change)
-        .flag("allow-datacenter-change", how.allow_datacenter_change);
-    let file = archive.path();
-    let length = std::fs::metadata(&file).with_context(|| format!("read {}", file.display()))?.len();
-    let answer = upload(path, &file, length, context).await.map_err(refused)?;
-    Ok(answer.json().await?)
-}
-
-/// Sends an archive to the cluster, and shows the progress.
-pub(super) async fn upload<'a>(
-    path: path::Path,
-    file: &Path,
-    length: u64,
-    context: &'a Context,
-) -> Result<Answer<'a>, ClientError> {
-    let bar = context.output.progress(Some(length));
-    let request = ApiRequest::put(path).file(file.to_owned(), length, bar.clone()).patient(PATIENCE);
-    let answer = context.client.ask(&request).await;
-    bar.finish_and_clear();
-    answer
-}
-
-fn refused(error: ClientError) -> anyhow::Error {
-    match error.status() {
-        Some(400) => Stopped::because(Exit::Damaged, error.to_string()),
-        Some(404) => unmet(format!("{error}; the server needs version 0.5.0 or newer for --only")),
-        Some(409) => unmet(error.to_string()),
-        Some(_) | None => leaderless(error, ""),
-    }
 }
 
 fn confirm(question: &str, refusal: &str, context: &Context) -> anyhow::Result<()> {

@@ -1,19 +1,26 @@
 //! `konsulctl snapshot rollback`: replaces the state of a running cluster by a backup, after a backup of the current state.
 
 use super::{
-    Identity, Konsuld, Location, Readable, Recipients,
-    backup_index::{BackupIndex, Wanted},
-    backup_location,
-    moment::{Source, with_older_state},
-    predecessor::Predecessor,
-    report,
-    restore::{self, How},
-    save::{self, Save},
-    scheduled_node::Outcome,
+    options::{IdentityArgs, RecipientsArgs},
+    restore, settings,
 };
 use crate::{
+    backup::{
+        archive::age::Readable,
+        destination::{
+            backup_index::{BackupIndex, Wanted},
+            listing,
+            location::Location,
+        },
+        point_in_time::{Source, with_older_state},
+        predecessor::Predecessor,
+        report,
+        restore::{How, replace},
+        save::{self, Save},
+        scheduled_node::Outcome,
+    },
     cluster::silent_agents,
-    cmd::compare,
+    cmd::{compare, konsuld::KonsuldArgs},
     context::Context,
     duration::now_ms,
     exit::{Exit, Stopped, unmet},
@@ -34,9 +41,9 @@ pub(crate) struct Rollback {
     #[arg(long, value_name = "WHERE", default_value_t = Location::usual())]
     from: Location,
     #[command(flatten)]
-    identity: Identity,
+    identity: IdentityArgs,
     #[command(flatten)]
-    recipients: Recipients,
+    recipients: RecipientsArgs,
     /// Restore it even if the archive belongs to another cluster
     #[arg(long)]
     allow_cluster_change: bool,
@@ -53,7 +60,7 @@ pub(crate) struct Rollback {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    konsuld: Konsuld,
+    konsuld: KonsuldArgs,
 }
 
 pub(super) async fn run(rollback: Rollback, context: &Context) -> anyhow::Result<Exit> {
@@ -71,7 +78,7 @@ pub(super) async fn run(rollback: Rollback, context: &Context) -> anyhow::Result
     if !rollback.no_backup {
         rollback.save(context).await?;
     }
-    let restored = restore::replace(&readable, how, &rollback.konsuld, context).await;
+    let restored = replace(&readable, how, &rollback.konsuld.options(), context).await;
     if restored.is_err() && rollback.archive.is_none() && !rollback.no_backup {
         let text = format!(
             "to try again, specify the archive {archive}, because the newest one is now the backup of the current state"
@@ -92,7 +99,7 @@ impl Rollback {
             (None, Location::Path(dir)) => precondition::room(dir, 0, "--from")?,
             (Some(Location::Bucket(_)), _) | (None, Location::Bucket(_)) => {}
         }
-        self.identity.check("use another file with --identity")?;
+        self.identity.options().check("use another file with --identity")?;
         let cluster_id = precondition::cluster(context).await?.cluster_id;
         match &self.cluster {
             Some(named) if *named != cluster_id => Err(unmet(format!(
@@ -112,25 +119,27 @@ impl Rollback {
         context: &Context,
     ) -> anyhow::Result<Readable> {
         let verified = async {
-            let readable = archive.fetch(context).await?.decrypted(&self.identity)?;
-            restore::preview(&readable, how, &self.konsuld, context).await?;
+            let readable = archive.fetch(context).await?.decrypted(&self.identity.options())?;
+            restore::preview(&readable, how, &self.konsuld.options(), context).await?;
             anyhow::Ok(readable)
         };
         let verified = verified.await;
         if self.archive.is_some() {
             return verified;
         }
-        let all = backup_location::all(&self.from, context.output).await?;
+        let all = listing::all(&self.from, context.output).await?;
         let options = &how.repeated_options();
         match verified {
             Ok(readable) => {
                 if let Some(earlier) = Predecessor::of(cluster_id, &all.0, &self.from) {
-                    earlier.check(&readable, options, &self.konsuld, context)?;
+                    earlier.check(&readable, options, &self.konsuld.options(), context)?;
                 }
                 Ok(readable)
             }
             Err(error) => {
-                let source = Source { options, ..Source::of(&self.from, &self.identity, &self.konsuld) };
+                let identity = self.identity.options();
+                let konsuld = self.konsuld.options();
+                let source = Source { options, ..Source::of(&self.from, &identity, &konsuld) };
                 Err(with_older_state(error, &BackupIndex::of(all, cluster_id, now_ms()), source, context).await)
             }
         }
@@ -142,7 +151,7 @@ impl Rollback {
             return Ok(archive.clone());
         }
         let from = &self.from;
-        let mut kept = BackupIndex::of(backup_location::all(from, context.output).await?, cluster_id, now_ms());
+        let mut kept = BackupIndex::of(listing::all(from, context.output).await?, cluster_id, now_ms());
         let unclear = |why| unmet(format!("{why}; specify an archive of `konsulctl snapshot list {from}`"));
         kept.keep_one_history(Wanted::Everything).map_err(unclear)?;
         let missing = || unmet(format!("{from} contains no archive of cluster {cluster_id}; specify one"));
@@ -173,9 +182,9 @@ impl Rollback {
         if let Some(dir) = self.from.path() {
             precondition::room(dir, self.room, "--from")?;
         }
-        let mut save = Save::to_shelf(self.from.clone(), self.recipients.clone(), false, self.konsuld.clone());
+        let mut save = Save::to_shelf(self.from.clone(), self.recipients.options(), false, self.konsuld.options());
         save.is_before_rollback = true;
-        let saved = save::archive(&save, context).await.and_then(Outcome::done).map_err(|error| {
+        let saved = save::archive(&save, settings::check, context).await.and_then(Outcome::done).map_err(|error| {
             anyhow!(
                 "the current state could not be saved, so nothing was replaced; to continue without a backup, use \
                  --no-backup: {error:#}"

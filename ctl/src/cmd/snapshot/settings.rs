@@ -3,7 +3,7 @@
 use super::Snapshot;
 use crate::{
     backup_conf::{
-        ARCHIVE_KEEP, ARCHIVE_OPTIONS, BACKUP_KEEP, BACKUP_OPTIONS, BACKUP_OWN_COPY, BACKUP_TO, BackupConf,
+        ARCHIVE_KEEP, ARCHIVE_OPTIONS, Access, BACKUP_KEEP, BACKUP_OPTIONS, BACKUP_OWN_COPY, BACKUP_TO, BackupConf,
         VERIFY_OPTIONS,
     },
     global_options::Global,
@@ -53,6 +53,12 @@ fn refusal(command: &str, options: Vec<String>) -> Option<String> {
     // The cluster shows this text, and a stray word may be a key.
     let is_stray = error.kind() != ErrorKind::ValueValidation && !first.contains("'--");
     Some(if is_stray { "it has a word that belongs to no option" } else { first }.to_owned())
+}
+
+/// Returns the mistakes in the settings of this host, or `None` if it has no file with settings that this user may read.
+pub(super) fn check() -> Option<Vec<String>> {
+    let conf = BackupConf::of_file();
+    (conf.access == Access::Read).then(|| mistakes(&conf))
 }
 
 #[cfg(test)]

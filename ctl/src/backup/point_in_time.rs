@@ -2,14 +2,19 @@
 //! decides whether the state at that moment is certain.
 
 use super::{
-    Identity, Konsuld, Location,
-    age::Readable,
-    backup_index::{self, BackupIndex, Log, Wanted},
-    backup_location::{self, Shelved},
-    bundle, daemon,
+    archive::{
+        age::{Identity, Readable},
+        bundle,
+        daemon::{self, Konsuld},
+    },
+    destination::{
+        backup_index::{self, BackupIndex, Log, Wanted},
+        listing::{self, Shelved},
+        location::Location,
+    },
     log::{Next, Position},
     predecessor::Predecessor,
-    report, when,
+    report, time_parser,
 };
 use crate::{
     context::Context,
@@ -28,56 +33,48 @@ use konsul_api::{
 use std::{cell::RefCell, fs, path::Path, time::Duration};
 
 /// Which moment.
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Moment {
-    /// The state at this time, from an archive and the log after it: "2026-12-20 14:02", "14:02", "10m ago"
-    #[arg(long, value_name = "TIME", conflicts_with = "to_index", value_parser = when::parse)]
-    pub(super) to_time: Option<u64>,
-    /// The state after this log entry
-    #[arg(long, value_name = "INDEX", alias = "at-index")]
-    pub(super) to_index: Option<u64>,
-    /// Id of the cluster, if the destination contains archives of several [default: the cluster of the answering node]
-    #[arg(long, value_name = "ID")]
-    pub(super) of_cluster: Option<String>,
-    /// The epoch to follow, if the cluster has continued separately on two sides
-    #[arg(long, value_name = "EPOCH")]
-    pub(super) of_epoch: Option<u32>,
+    pub(crate) to_time: Option<u64>,
+    pub(crate) to_index: Option<u64>,
+    pub(crate) of_cluster: Option<String>,
+    pub(crate) of_epoch: Option<u32>,
 }
 
 /// The places to search for a moment, and the means to read it.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Source<'s> {
-    pub(super) place: &'s Location,
-    pub(super) identity: &'s Identity,
-    pub(super) konsuld: &'s Konsuld,
+pub(crate) struct Source<'s> {
+    pub(crate) place: &'s Location,
+    pub(crate) identity: &'s Identity,
+    pub(crate) konsuld: &'s Konsuld,
     /// Whether a node may be asked for log entries that the place does not contain yet.
-    pub(super) has_node: bool,
+    pub(crate) has_node: bool,
     /// Whether the state is for another cluster than the one that it is from. That cluster may have its own archives in the place already.
-    pub(super) is_moved: bool,
+    pub(crate) is_moved: bool,
     /// The user's options that a suggested command repeats, each after a space.
-    pub(super) options: &'s str,
+    pub(crate) options: &'s str,
 }
 
 impl<'s> Source<'s> {
     /// Returns the source for states of the answering node's cluster.
-    pub(super) fn of(place: &'s Location, identity: &'s Identity, konsuld: &'s Konsuld) -> Self {
+    pub(crate) fn of(place: &'s Location, identity: &'s Identity, konsuld: &'s Konsuld) -> Self {
         Self { place, identity, konsuld, has_node: true, is_moved: false, options: "" }
     }
 }
 
 /// The state of that moment as an archive. Its files are deleted when this value is dropped.
-pub(super) struct RestoredState {
-    pub(super) archive: Readable,
-    pub(super) answer: ReplayAnswer,
-    pub(super) base: String,
-    pub(super) segments: usize,
+pub(crate) struct RestoredState {
+    pub(crate) archive: Readable,
+    pub(crate) answer: ReplayAnswer,
+    pub(crate) base: String,
+    pub(crate) segments: usize,
     /// `None` also if the user has chosen the cluster.
-    pub(super) predecessor: Option<Predecessor>,
+    pub(crate) predecessor: Option<Predecessor>,
     _dir: tempfile::TempDir,
 }
 
 impl Moment {
-    pub(super) fn is_given(&self) -> bool {
+    pub(crate) fn is_given(&self) -> bool {
         self.to_time.is_some() || self.to_index.is_some() || self.of_epoch.is_some()
     }
 
@@ -90,7 +87,7 @@ impl Moment {
     }
 
     /// Builds the state of the moment. If that state is not certain, returns an error before anything is changed.
-    pub(super) async fn make(&self, source: Source<'_>, context: &Context) -> anyhow::Result<RestoredState> {
+    pub(crate) async fn make(&self, source: Source<'_>, context: &Context) -> anyhow::Result<RestoredState> {
         let wanted = self.wanted();
         if let Wanted::Time(ms) = wanted
             && ms > now_ms()
@@ -100,11 +97,8 @@ impl Moment {
         let present = if source.has_node { ClusterFacts::ask(context).await } else { None };
         // The directory does not exist on a host that was never the leader.
         let is_missing = source.place.path().is_some_and(|dir| !dir.exists());
-        let all = if is_missing {
-            (Vec::new(), Vec::new())
-        } else {
-            backup_location::all(source.place, context.output).await?
-        };
+        let all =
+            if is_missing { (Vec::new(), Vec::new()) } else { listing::all(source.place, context.output).await? };
         if all.0.is_empty() {
             let saved = present.as_ref().and_then(|present| present.saved.as_ref());
             let newest = saved.map(|saved| {
@@ -164,21 +158,21 @@ impl Moment {
 
 /// The cluster of the node that was asked.
 #[derive(Debug)]
-pub(super) struct ClusterFacts {
-    pub(super) cluster_id: String,
+pub(crate) struct ClusterFacts {
+    pub(crate) cluster_id: String,
     /// The name of the node.
-    pub(super) node: String,
+    pub(crate) node: String,
     /// The names of the other members. That of the leader says so.
-    pub(super) others: Vec<String>,
+    pub(crate) others: Vec<String>,
     /// The newest backup that was reported to the cluster.
-    pub(super) saved: Option<BackupDone>,
+    pub(crate) saved: Option<BackupDone>,
     /// The last log entry that the cluster has applied, or `None` if no leader confirms it.
-    pub(super) applied: Option<u64>,
+    pub(crate) applied: Option<u64>,
 }
 
 impl ClusterFacts {
     /// Returns `None` if no node answers, or if the node is in no cluster.
-    pub(super) async fn ask(context: &Context) -> Option<Self> {
+    pub(crate) async fn ask(context: &Context) -> Option<Self> {
         let status = async || context.client.get::<ClusterStatus>("/v1/cluster/status").await.ok();
         let before = status().await?;
         if before.cluster_id.is_empty() {
@@ -219,7 +213,7 @@ fn is_damaged(error: &anyhow::Error) -> bool {
 }
 
 /// If the error says that the newest archive is damaged, adds the command that restores an older one with the log after it.
-pub(super) async fn with_older_state(
+pub(crate) async fn with_older_state(
     error: anyhow::Error,
     kept: &BackupIndex,
     source: Source<'_>,
@@ -277,7 +271,7 @@ impl Search<'_> {
     async fn open(&self, base: &Shelved) -> anyhow::Result<Option<Readable>> {
         let archive = base.place()?.fetch(self.context).await?.decrypted(self.source.identity)?;
         let facts = self.source.konsuld.inspect(&archive).map_err(|error| named(error, &base.file))?;
-        let until_ms = when::parse(&facts.until).unwrap_or(0);
+        let until_ms = time_parser::parse(&facts.until).unwrap_or(0);
         let is_late = matches!(self.wanted, Wanted::Time(ms) if until_ms > ms);
         Ok(if is_late { None } else { Some(archive) })
     }
@@ -384,7 +378,7 @@ impl Search<'_> {
             let is_enough = match self.wanted {
                 Wanted::Everything => false,
                 Wanted::Index(index) => at.index >= index,
-                Wanted::Time(ms) => when::parse(&facts.until).is_ok_and(|until_ms| until_ms > ms),
+                Wanted::Time(ms) => time_parser::parse(&facts.until).is_ok_and(|until_ms| until_ms > ms),
             };
             if is_enough {
                 break;
@@ -459,7 +453,7 @@ fn named(error: anyhow::Error, file: &str) -> anyhow::Error {
 }
 
 impl RestoredState {
-    pub(super) fn in_words(&self) -> String {
+    pub(crate) fn in_words(&self) -> String {
         let ReplayAnswer { archive, time, beyond } = &self.answer;
         // The end of the archived log does not show that the cluster had no later entries.
         let omitted = if *beyond == 0 { String::new() } else { format!(" {beyond} later log entries are omitted.") };
@@ -470,7 +464,7 @@ impl RestoredState {
     }
 
     /// Returns the keys with this prefix, in the format of `konsulctl kv export`.
-    pub(super) fn keys(&self, prefix: &str, konsuld: &Konsuld) -> anyhow::Result<Vec<serde_json::Value>> {
+    pub(crate) fn keys(&self, prefix: &str, konsuld: &Konsuld) -> anyhow::Result<Vec<serde_json::Value>> {
         daemon::answer(konsuld.archive("keys", &self.archive)?.arg(prefix))
     }
 }

@@ -10,16 +10,16 @@ const EVERY_MAX: Duration = Duration::from_secs(60);
 
 /// A position in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Position {
-    pub(super) index: u64,
+pub(crate) struct Position {
+    pub(crate) index: u64,
     /// Number of forced recoveries of the cluster up to this position.
-    pub(super) epoch: u32,
+    pub(crate) epoch: u32,
     /// The id of the preceding segment. Empty if there is none.
-    pub(super) previous: String,
+    pub(crate) previous: String,
 }
 
 /// The answer of the node.
-pub(super) enum Next {
+pub(crate) enum Next {
     Segment(Box<SegmentFacts>, Scratch),
     /// No entries were written after the position.
     Nothing,
@@ -28,12 +28,12 @@ pub(super) enum Next {
 }
 
 impl Position {
-    pub(super) fn behind(facts: &SegmentFacts) -> Self {
+    pub(crate) fn behind(facts: &SegmentFacts) -> Self {
         Self { index: facts.last, epoch: facts.epoch, previous: facts.id.clone() }
     }
 
     /// Requests the segment after this position. `kept` is the last entry that was written to the place, for the metrics; 0 reports none.
-    pub(super) async fn next(&self, kept: u64, every: Duration, context: &Context) -> anyhow::Result<Next> {
+    pub(crate) async fn next(&self, kept: u64, every: Duration, context: &Context) -> anyhow::Result<Next> {
         let every = every.min(EVERY_MAX);
         let path = Path::new("/v1/cluster/log")
             .with("after", &self.index)

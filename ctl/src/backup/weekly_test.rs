@@ -3,23 +3,24 @@
 //! A server that cannot decrypt them saves one more archive instead, which is restored as a test before it is encrypted.
 
 use super::{
-    Location, Recipients, Save, age, backup_location,
-    moment::{Moment, Source},
-    read_back::Inventory,
+    SettingsCheck,
+    archive::age::{self, Recipients},
+    destination::{listing, location::Location, read_back::Inventory},
+    point_in_time::{Moment, Source},
     report,
-    save::{self, Saved},
+    save::{self, Save, Saved},
     scheduled_node::{self, Outcome, Rehearsal},
     verify::{self, Verify},
 };
-use crate::{backup_conf::BackupConf, context::Context, exit::Exit};
+use crate::{backup_conf::BackupConf, context::Context};
 use anyhow::Context as _;
-use konsul_api::archive::{ArchiveFacts, BackupKind, BackupReport, RestorablePeriod, VerifyAnswer};
+use konsul_api::archive::{ArchiveFacts, BackupReport, RestorablePeriod, VerifyAnswer};
 use serde::Serialize;
 
 /// The archive that was restored.
 #[derive(Serialize)]
 #[serde(untagged)]
-enum Trial {
+pub(crate) enum Trial {
     Newest(VerifyAnswer),
     /// It has the members of the other variant, too.
     New {
@@ -31,32 +32,18 @@ enum Trial {
 }
 
 #[derive(Serialize)]
-struct Tested {
+pub(crate) struct Tested {
     #[serde(flatten)]
-    trial: Trial,
-    restorable: RestorablePeriod,
+    pub(crate) trial: Trial,
+    pub(crate) restorable: RestorablePeriod,
 }
 
-pub(super) async fn run(verify: &Verify, place: &Location, context: &Context) -> anyhow::Result<Exit> {
-    match Box::pin(attempt(verify, place, context)).await {
-        Ok(Outcome::Skipped(why)) => scheduled_node::skipped(&why, context),
-        Ok(Outcome::Done(tested)) => context.output.result(&tested, || {
-            let trial = match &tested.trial {
-                Trial::Newest(verified) => verify::in_words(verified),
-                Trial::New { saved, .. } => saved.in_words(),
-            };
-            format!("{trial}\nRead back from {place}: {} can be restored", report::period_in_words(&tested.restorable))
-        }),
-        Err(error) => {
-            if verify.report {
-                report::tell_failure(BackupKind::Verified, (!place.is_extra()).then_some(&error), context).await;
-            }
-            Err(error)
-        }
-    }
-}
-
-async fn attempt(verify: &Verify, place: &Location, context: &Context) -> anyhow::Result<Outcome<Tested>> {
+pub(crate) async fn attempt(
+    verify: &Verify,
+    place: &Location,
+    check_settings: SettingsCheck,
+    context: &Context,
+) -> anyhow::Result<Outcome<Tested>> {
     let Rehearsal { inventory, expected } =
         match Box::pin(scheduled_node::rehearsal(place, verify.identity.is_given(), context)).await? {
             Outcome::Done(rehearsal) => rehearsal,
@@ -71,7 +58,7 @@ async fn attempt(verify: &Verify, place: &Location, context: &Context) -> anyhow
         None => {
             let mut save = Save::to_shelf(place.clone(), Recipients::default(), false, verify.konsuld.clone());
             save.scratch.clone_from(&verify.scratch);
-            let saved = Box::new(Box::pin(save::archive(&save, context)).await?.done()?);
+            let saved = Box::new(Box::pin(save::archive(&save, check_settings, context)).await?.done()?);
             Trial::New { archive: saved.archive.clone(), took_ms: saved.test_ms, saved }
         }
     };
@@ -105,7 +92,7 @@ async fn restore_newest(
     let verified = verify::on_trial(&archive, verify.scratch.as_deref(), &verify.konsuld);
     let verified = verified.with_context(|| format!("test {}", inventory.newest.file))?;
     let ArchiveFacts { cluster_id, epoch, .. } = &verified.archive;
-    if backup_location::segments(place, context.output).await?.iter().any(|segment| segment.cluster_id == *cluster_id) {
+    if listing::segments(place, context.output).await?.iter().any(|segment| segment.cluster_id == *cluster_id) {
         let newest = Moment { of_cluster: Some(cluster_id.clone()), of_epoch: Some(*epoch), ..Moment::default() };
         let source = Source { has_node: false, ..Source::of(place, &verify.identity, &verify.konsuld) };
         let then = newest.make(source, context).await.context("the log beside the archive cannot be used")?;

@@ -13,7 +13,7 @@ const TODAY: [&str; 2] = ["%H:%M:%S", "%H:%M"];
 const EXAMPLES: &str = "write it like \"2026-12-20 14:02\", \"2026-12-20T14:02:30+01:00\", \"14:02\" or \"10m ago\"";
 
 /// Returns the time in milliseconds since 1970. Without a time zone, the zone of this host is used.
-pub(super) fn parse(text: &str) -> Result<u64, String> {
+pub(crate) fn parse(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let unknown = || format!("{text:?} is not a time; {EXAMPLES}");
     if let Some(ago) = text.strip_suffix(" ago") {

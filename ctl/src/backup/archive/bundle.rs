@@ -1,6 +1,6 @@
 //! Log segments as files of a directory, and bundles: many old segments in one compressed tar file.
 
-use super::{Identity, age::Readable};
+use super::age::{Identity, Readable};
 use crate::exit::{Exit, Stopped};
 use anyhow::Context as _;
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
@@ -12,7 +12,7 @@ use std::{
 };
 
 /// Decrypts a segment, and puts it into the directory under its own name.
-pub(super) fn keep(file: Readable, name: &str, dir: &Path, identity: &Identity) -> anyhow::Result<()> {
+pub(crate) fn keep(file: Readable, name: &str, dir: &Path, identity: &Identity) -> anyhow::Result<()> {
     let name = name.rsplit('/').next().unwrap_or(name);
     let to = dir.join(name.strip_suffix(super::age::SUFFIX).unwrap_or(name));
     let file = file.decrypted(identity)?;
@@ -20,7 +20,7 @@ pub(super) fn keep(file: Readable, name: &str, dir: &Path, identity: &Identity) 
 }
 
 /// Unpacks all segments of a bundle into the directory.
-pub(super) fn unpack(bundle: &Readable, dir: &Path, identity: &Identity) -> anyhow::Result<()> {
+pub(crate) fn unpack(bundle: &Readable, dir: &Path, identity: &Identity) -> anyhow::Result<()> {
     let damaged = |error: io::Error| Stopped::because(Exit::Damaged, format!("{} is damaged: {error}", bundle.name()));
     let file = fs::File::open(bundle.path()).with_context(|| format!("read {}", bundle.name()))?;
     let mut archive = tar::Archive::new(GzDecoder::new(io::BufReader::new(file)));
@@ -41,14 +41,14 @@ pub(super) fn unpack(bundle: &Readable, dir: &Path, identity: &Identity) -> anyh
 }
 
 /// A bundle that is being written.
-pub(super) struct Bundle<W: Write>(tar::Builder<GzEncoder<W>>);
+pub(crate) struct Bundle<W: Write>(tar::Builder<GzEncoder<W>>);
 
 impl<W: Write> Bundle<W> {
-    pub(super) fn new(out: W) -> Self {
+    pub(crate) fn new(out: W) -> Self {
         Self(tar::Builder::new(GzEncoder::new(out, Compression::default())))
     }
 
-    pub(super) fn add(&mut self, name: &str, file: &Readable) -> anyhow::Result<()> {
+    pub(crate) fn add(&mut self, name: &str, file: &Readable) -> anyhow::Result<()> {
         let bytes = fs::read(file.path()).with_context(|| format!("read {}", file.name()))?;
         let mut header = tar::Header::new_gnu();
         header.set_size(to_u64(bytes.len()));
@@ -57,7 +57,7 @@ impl<W: Write> Bundle<W> {
         self.0.append_data(&mut header, name, bytes.as_slice()).context("write log segments into one file")
     }
 
-    pub(super) fn finish(self) -> anyhow::Result<W> {
+    pub(crate) fn finish(self) -> anyhow::Result<W> {
         self.0.into_inner().and_then(GzEncoder::finish).context("write log segments into one file")
     }
 }

@@ -1,10 +1,12 @@
 //! Decides which node acts when a timer runs on every node.
 
 use super::{
-    Recipients,
-    location::Location,
-    log_end,
-    read_back::{ExpectedLog, Inventory},
+    archive::age::Recipients,
+    destination::{
+        location::Location,
+        log_end,
+        read_back::{ExpectedLog, Inventory},
+    },
     report,
 };
 use crate::{
@@ -17,10 +19,9 @@ use konsul_api::{
     archive::{BackupKind, BackupServer, BackupSettings, BackupStatus},
     cluster::{ClusterStatus, MemberState},
 };
-use serde_json::json;
 
 /// The outcome of a task that a timer may run on every node.
-pub(super) enum Outcome<T> {
+pub(crate) enum Outcome<T> {
     /// Another node does it, for the given reason.
     Skipped(String),
     Done(T),
@@ -28,7 +29,7 @@ pub(super) enum Outcome<T> {
 
 impl<T> Outcome<T> {
     /// Returns the result of a task that may not be left to another node.
-    pub(super) fn done(self) -> anyhow::Result<T> {
+    pub(crate) fn done(self) -> anyhow::Result<T> {
         match self {
             Outcome::Done(done) => Ok(done),
             Outcome::Skipped(why) => anyhow::bail!("nothing was done: {why}"),
@@ -36,21 +37,16 @@ impl<T> Outcome<T> {
     }
 }
 
-/// Reports that another node does the work, which is not an error.
-pub(super) fn skipped(why: &str, context: &Context) -> anyhow::Result<Exit> {
-    context.output.result(&json!({ "skipped": why }), || format!("Nothing to do: {why}"))
-}
-
 async fn status(context: &Context) -> anyhow::Result<ClusterStatus> {
     Ok(context.client.get("/v1/cluster/status").await?)
 }
 
-pub(super) async fn has_leader(context: &Context) -> anyhow::Result<bool> {
+pub(crate) async fn has_leader(context: &Context) -> anyhow::Result<bool> {
     Ok(status(context).await?.leader.is_some())
 }
 
 /// Reports the settings of a service to the cluster. Returns whether nothing is left to report. A failure stops no backup.
-pub(super) async fn announce(job: BackupKind, place: &Location, recipients: &Recipients, context: &Context) -> bool {
+pub(crate) async fn announce(job: BackupKind, place: &Location, recipients: &Recipients, context: &Context) -> bool {
     let conf = BackupConf::read();
     if !Location::of_services(&conf).is_some_and(|configured| place.is_same(&configured)) {
         return true;
@@ -72,7 +68,7 @@ pub(super) async fn announce(job: BackupKind, place: &Location, recipients: &Rec
 }
 
 /// Returns `None` if the host of the answering node does this job in this destination, otherwise the reason why another one does.
-pub(super) async fn other_host(job: BackupKind, place: &Location, context: &Context) -> anyhow::Result<Option<String>> {
+pub(crate) async fn other_host(job: BackupKind, place: &Location, context: &Context) -> anyhow::Result<Option<String>> {
     let status = status(context).await?;
     if !status.members.is_empty() && BackupConf::read().has_own_copy() {
         return Ok(None);
@@ -136,9 +132,9 @@ fn leads(status: &ClusterStatus) -> anyhow::Result<Option<String>> {
 }
 
 /// The subject of the weekly test.
-pub(super) struct Rehearsal {
-    pub(super) inventory: Inventory,
-    pub(super) expected: ExpectedLog,
+pub(crate) struct Rehearsal {
+    pub(crate) inventory: Inventory,
+    pub(crate) expected: ExpectedLog,
 }
 
 impl Rehearsal {
@@ -151,7 +147,7 @@ impl Rehearsal {
 }
 
 /// Returns what this host has to test. A directory may exist on each host, so the host that has saved the newest backup answers for it.
-pub(super) async fn rehearsal(
+pub(crate) async fn rehearsal(
     place: &Location,
     has_identity: bool,
     context: &Context,

@@ -1,6 +1,6 @@
 //! Whether `snapshot follow` gets the log to the backup destination, and the reports about it.
 
-use super::{Location, Recipients, report, scheduled_node};
+use super::{SettingsCheck, archive::age::Recipients, destination::location::Location, report, scheduled_node};
 use crate::{
     client::ClientError,
     context::Context,
@@ -16,23 +16,23 @@ const SLOW: Duration = Duration::from_secs(45);
 
 /// The present failure of one half of the command.
 #[derive(Default)]
-pub(super) struct Fault(RefCell<Option<String>>);
+pub(crate) struct Fault(RefCell<Option<String>>);
 
 impl Fault {
     /// Prints a failure, unless it is the same as before.
-    pub(super) fn set(&self, cause: String, output: Output) {
+    pub(crate) fn set(&self, cause: String, output: Output) {
         if self.0.borrow().as_ref() != Some(&cause) {
             output.error(&format!("{cause}; trying again"));
             self.0.replace(Some(cause));
         }
     }
 
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         self.0.take();
     }
 
     /// Waits for an operation on the destination, and counts it as a failure while it is overdue.
-    pub(super) async fn unless_quick<T>(&self, operation: impl Future<Output = T>, output: Output) -> T {
+    pub(crate) async fn unless_quick<T>(&self, operation: impl Future<Output = T>, output: Output) -> T {
         let mut operation = pin!(operation);
         if let Ok(done) = timeout(SLOW, &mut operation).await {
             return done;
@@ -43,7 +43,7 @@ impl Fault {
 }
 
 /// Returns whether an error only means that the node or its leader is away. The cluster reports that itself.
-pub(super) fn is_outage(error: &anyhow::Error) -> bool {
+pub(crate) fn is_outage(error: &anyhow::Error) -> bool {
     let is_away = |error: &ClientError| error.is_silence() || error.is_leaderless() || error.status() == Some(503);
     error.chain().filter_map(|cause| cause.downcast_ref()).any(is_away)
         || error.downcast_ref::<Stopped>().is_some_and(|stopped| stopped.exit == Exit::Leaderless)
@@ -51,16 +51,16 @@ pub(super) fn is_outage(error: &anyhow::Error) -> bool {
 
 /// The failures of both halves.
 #[derive(Default)]
-pub(super) struct LogHealth {
-    pub(super) reading: Fault,
-    pub(super) writing: Fault,
+pub(crate) struct LogHealth {
+    pub(crate) reading: Fault,
+    pub(crate) writing: Fault,
     /// The ids of the cluster and the node for which the settings are recorded.
     announced: RefCell<Option<(String, u64)>>,
 }
 
 impl LogHealth {
     /// Reports the settings once for each membership of the node. A repetition would replace the newer ones that the daily backup has read.
-    pub(super) async fn announce(
+    pub(crate) async fn announce(
         &self,
         to: &Location,
         recipients: &Recipients,
@@ -77,8 +77,8 @@ impl LogHealth {
 
     /// Reports failures and mistakes in the settings after each pause, because a node without a leader cannot record them. Reports their
     /// absence until the node has accepted that once.
-    pub(super) async fn report(&self, pause: Duration, context: &Context) -> Infallible {
-        let mistakes = report::mistakes();
+    pub(crate) async fn report(&self, pause: Duration, check_settings: SettingsCheck, context: &Context) -> Infallible {
+        let mistakes = check_settings();
         for mistake in mistakes.iter().flatten() {
             context.output.error(&format!("backup.conf: {mistake}"));
         }

@@ -3,7 +3,7 @@
 //! A lost last segment leaves no gap, and only the archiving server knows that index. A record in the cluster could not replace the file,
 //! because the same path may be one shared directory or a local one on each host. A bucket needs none: its archiving server tests it.
 
-use super::{Location, backup_location::Shelved, draft::Draft};
+use super::{draft::Draft, listing::Shelved, location::Location};
 use crate::{
     exit::{Exit, Stopped},
     output::Output,
@@ -17,7 +17,7 @@ fn name(cluster_id: &str, epoch: u32) -> String {
 }
 
 /// Records a segment after it was stored, so the file is never ahead of the log.
-pub(super) async fn write(place: &Location, segment: &SegmentFacts, output: Output) -> anyhow::Result<()> {
+pub(crate) async fn write(place: &Location, segment: &SegmentFacts, output: Output) -> anyhow::Result<()> {
     if place.path().is_none() {
         return Ok(());
     }
@@ -27,7 +27,7 @@ pub(super) async fn write(place: &Location, segment: &SegmentFacts, output: Outp
 }
 
 /// Returns the index for the epoch of this archive, or 0 if none was recorded.
-pub(super) fn read(place: &Location, archive: &Shelved) -> anyhow::Result<u64> {
+pub(crate) fn read(place: &Location, archive: &Shelved) -> anyhow::Result<u64> {
     let Some(dir) = place.path() else { return Ok(0) };
     let file = dir.join(name(&archive.cluster_id, archive.epoch));
     let bytes = match fs::read(&file) {

@@ -1,13 +1,12 @@
 //! Checks what a backup destination holds of one cluster, without the private key: sizes, checksums, and the chain of log segments.
 
 use super::{
-    Location,
-    age::Readable,
     backup_index::{BackupIndex, Span},
-    backup_location::{self, Segment, Shelved},
-    stamp::Stamp,
+    listing::{self, Segment, Shelved},
+    location::Location,
 };
 use crate::{
+    backup::archive::{age::Readable, stamp::Stamp},
     checksum::Checksum,
     context::Context,
     duration::now_ms,
@@ -26,7 +25,7 @@ const SAVE_NEW: &str = "save a new backup with `sudo konsulctl snapshot backup`"
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Inventory {
     place: Location,
-    pub(super) newest: Shelved,
+    pub(crate) newest: Shelved,
     /// From newest to oldest.
     archives: Vec<Shelved>,
     /// In the order of the log.
@@ -35,11 +34,11 @@ pub(crate) struct Inventory {
 
 /// The cluster's record of the log in the destination.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct ExpectedLog {
+pub(crate) struct ExpectedLog {
     /// Gaps up to this entry were reported before.
-    pub(super) after: u64,
+    pub(crate) after: u64,
     /// This entry was archived.
-    pub(super) last: u64,
+    pub(crate) last: u64,
 }
 
 fn damaged(file: &str, why: &str) -> anyhow::Error {
@@ -47,7 +46,7 @@ fn damaged(file: &str, why: &str) -> anyhow::Error {
 }
 
 /// Compares a file with the stamp in its name, if it has one.
-pub(super) fn check_file(file: &Readable) -> anyhow::Result<()> {
+pub(crate) fn check_file(file: &Readable) -> anyhow::Result<()> {
     let found = Stamp::of(Checksum::of_file(&file.path())?);
     if Stamp::in_name(file.name()).is_some_and(|written| written != found) {
         return Err(damaged(file.name(), "its checksum has changed"));
@@ -80,7 +79,7 @@ impl Inventory {
         if place.path().is_some_and(|dir| dir.try_exists().is_ok_and(|exists| !exists)) {
             return Ok(None);
         }
-        Ok(Self::of(place, backup_location::all(place, context.output).await?, cluster))
+        Ok(Self::of(place, listing::all(place, context.output).await?, cluster))
     }
 
     fn of(place: &Location, (mut archives, mut segments): (Vec<Shelved>, Vec<Segment>), cluster: &str) -> Option<Self> {
@@ -140,7 +139,7 @@ impl Inventory {
     }
 
     /// Reads the files back, and returns the period that they can restore.
-    pub(super) async fn read_back(&self, expected: ExpectedLog, context: &Context) -> anyhow::Result<RestorablePeriod> {
+    pub(crate) async fn read_back(&self, expected: ExpectedLog, context: &Context) -> anyhow::Result<RestorablePeriod> {
         let first = self.clone().read_once(expected, context).await;
         // The other jobs may have bundled or removed files in the meantime.
         if first.is_err()
@@ -197,7 +196,8 @@ impl Inventory {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::bundle::Bundle, *};
+    use super::*;
+    use crate::backup::archive::bundle::Bundle;
 
     #[test]
     fn a_lost_segment_is_found_but_a_time_without_log_is_no_fault() {
@@ -216,11 +216,11 @@ mod tests {
         ] {
             let segment = |range: &str| {
                 let name = format!("c/e0/log/{}-20261220T140000Z-1b.kls", range.trim_end_matches('+'));
-                if range.ends_with('+') { backup_location::continuing(&name) } else { name }
+                if range.ends_with('+') { listing::continuing(&name) } else { name }
             };
             let archives = [10, 30].map(|index| format!("c/e0/base/{index}-20261220T140000Z-1b.kbs"));
             let files = log.split_whitespace().map(segment).chain(archives).map(|name| (name, 1)).collect();
-            let inventory = Inventory::of(&place, backup_location::sorted(&place, files), "c").expect("archives");
+            let inventory = Inventory::of(&place, listing::sorted(&place, files), "c").expect("archives");
             let found = inventory.check_chain(ExpectedLog { after, last }).err().map(|error| error.to_string());
             assert_eq!(
                 found,
@@ -236,7 +236,7 @@ mod tests {
         let names =
             ["base/10-20261220T140000Z-1b.kbs", "log/11-28-20261220T150000Z-1b.kls", "base/30-20261220T150005Z-1b.kbs"];
         let files = names.map(|name| (format!("c/e0/{name}"), 1)).into();
-        let inventory = Inventory::of(&place, backup_location::sorted(&place, files), "c").expect("archives");
+        let inventory = Inventory::of(&place, listing::sorted(&place, files), "c").expect("archives");
         let [kept, renewed] = [10, 30].map(|after| inventory.clone().period(ExpectedLog { after, last: 0 }));
         assert_eq!(kept.from_index, 10);
         assert!(kept.until.as_str() < "2026-12-20T15:00:05", "{kept:?}");

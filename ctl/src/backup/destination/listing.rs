@@ -2,11 +2,11 @@
 //! `log/<first>-<last>-<time>-<id>.kls[.age]`, with older segments combined in files `….kls.tgz`. The names are sufficient to list and to
 //! prune. The id is followed by a [`Stamp`].
 
-use super::{age, location::Location, stamp::Stamp};
+use super::location::Location;
 use crate::{
-    context::Context,
-    exit::{Exit, unmet},
-    output::{self, Cell, Output},
+    backup::archive::{age, stamp::Stamp},
+    exit::unmet,
+    output::Output,
 };
 use anyhow::Context as _;
 use chrono::{NaiveDate, NaiveDateTime};
@@ -38,30 +38,30 @@ const BUNDLE_SUFFIX: &str = ".kls.tgz";
 
 /// A log segment on the shelf.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(super) struct Segment {
+pub(crate) struct Segment {
     file: String,
     /// The path below the shelf.
     #[serde(skip)]
-    pub(super) name: String,
-    pub(super) cluster_id: String,
-    pub(super) epoch: u32,
-    pub(super) first: u64,
-    pub(super) last: u64,
+    pub(crate) name: String,
+    pub(crate) cluster_id: String,
+    pub(crate) epoch: u32,
+    pub(crate) first: u64,
+    pub(crate) last: u64,
     /// The time when the last command in the segment was accepted.
     #[serde(skip)]
-    pub(super) until_ms: u64,
-    pub(super) id: String,
-    pub(super) bytes: u64,
+    pub(crate) until_ms: u64,
+    pub(crate) id: String,
+    pub(crate) bytes: u64,
 }
 
 impl Segment {
     /// Returns whether the file contains many segments.
-    pub(super) fn is_bundle(&self) -> bool {
+    pub(crate) fn is_bundle(&self) -> bool {
         self.name.ends_with(BUNDLE_SUFFIX)
     }
 
     /// Returns the name of a bundle of all segments from this one to `last`.
-    pub(super) fn bundled_until(&self, last: &Segment) -> Option<String> {
+    pub(crate) fn bundled_until(&self, last: &Segment) -> Option<String> {
         let (dir, file) = self.name.rsplit_once('/')?;
         let (first, _) = file.split_once('-')?;
         let time = last.name.rsplit_once('/')?.1.split('-').nth(2)?;
@@ -70,14 +70,14 @@ impl Segment {
     }
 
     /// Returns whether the destination had the preceding segment when this one was written.
-    pub(super) fn continues(&self) -> bool {
+    pub(crate) fn continues(&self) -> bool {
         // An earlier version gives a bundle the whole end of its last segment's name.
         self.name.contains(CONTINUES) && !(self.is_bundle() && Stamp::in_name(&self.name).is_some())
     }
 }
 
 /// Returns the path of a segment below its shelf.
-pub(super) fn segment_name(facts: &SegmentFacts, encrypted: bool) -> anyhow::Result<String> {
+pub(crate) fn segment_name(facts: &SegmentFacts, encrypted: bool) -> anyhow::Result<String> {
     let SegmentFacts { id, cluster_id, epoch, first, last, until, .. } = facts;
     let time = compact(until);
     let encrypted = if encrypted { age::SUFFIX } else { "" };
@@ -110,25 +110,25 @@ fn milliseconds(time: &str) -> Option<u64> {
 
 /// An archive on the shelf.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(super) struct Shelved {
-    pub(super) file: String,
+pub(crate) struct Shelved {
+    pub(crate) file: String,
     /// The path below the shelf.
     #[serde(skip)]
-    pub(super) name: String,
-    pub(super) cluster_id: String,
-    pub(super) epoch: u32,
-    pub(super) index: u64,
+    pub(crate) name: String,
+    pub(crate) cluster_id: String,
+    pub(crate) epoch: u32,
+    pub(crate) index: u64,
     /// The time in the form `20261129T204644Z`.
-    created: String,
+    pub(crate) created: String,
     /// The first digits of the archive's id.
     id: String,
-    pub(super) bytes: u64,
+    pub(crate) bytes: u64,
     #[serde(skip)]
-    pub(super) day: NaiveDate,
+    pub(crate) day: NaiveDate,
 }
 
 /// Returns the path of an archive below its shelf.
-pub(super) fn name(facts: &ArchiveFacts, encrypted: bool) -> anyhow::Result<String> {
+pub(crate) fn name(facts: &ArchiveFacts, encrypted: bool) -> anyhow::Result<String> {
     let time = compact(&facts.created);
     let id = facts.id.get(..8).context("the archive has no id")?;
     let (cluster, epoch, index) = (&facts.cluster_id, facts.epoch, facts.index);
@@ -138,17 +138,17 @@ pub(super) fn name(facts: &ArchiveFacts, encrypted: bool) -> anyhow::Result<Stri
 }
 
 /// Marks this name as that of an archive which a rollback saves first.
-pub(super) fn before_rollback(name: &str) -> String {
+pub(crate) fn before_rollback(name: &str) -> String {
     name.replacen(SUFFIX, &format!("{BEFORE_ROLLBACK}{SUFFIX}"), 1)
 }
 
 /// Marks this name as that of a segment which continues another one.
-pub(super) fn continuing(name: &str) -> String {
+pub(crate) fn continuing(name: &str) -> String {
     name.replacen(SEGMENT_SUFFIX, &format!("{CONTINUES}{SEGMENT_SUFFIX}"), 1)
 }
 
 /// Adds the stamp to the name of an archive or a segment.
-pub(super) fn stamped(name: &str, stamp: &Stamp) -> String {
+pub(crate) fn stamped(name: &str, stamp: &Stamp) -> String {
     let (start, end) = name.split_at(name.find(BEFORE_ROLLBACK).or_else(|| name.find('.')).unwrap_or(name.len()));
     format!("{start}-{stamp}{end}")
 }
@@ -163,7 +163,7 @@ fn is_private_tmp(dir: &Path, mounts: &str) -> bool {
 }
 
 /// Returns the path for an archive with this name, and creates its directory. Other users get no access to it, whatever the umask is.
-pub(super) fn file(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
+pub(crate) fn file(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
     if fs::read_to_string("/proc/self/mountinfo").is_ok_and(|mounts| is_private_tmp(dir, &mounts)) {
         return Err(unmet(format!(
             "{} is deleted when this service ends; name another directory in KONSUL_BACKUP_TO",
@@ -193,24 +193,24 @@ fn make_below(top: &Path, dir: &Path) -> io::Result<()> {
 
 /// Returns the user and the group that own a place, if this program runs as root and they are others. The service of that user has to be
 /// able to read and remove the files that root writes there.
-pub(super) fn foreign_owner(top: &Path) -> io::Result<Option<(u32, u32)>> {
+pub(crate) fn foreign_owner(top: &Path) -> io::Result<Option<(u32, u32)>> {
     let found = fs::metadata(top)?;
     Ok((geteuid().is_root() && found.uid() != 0).then(|| (found.uid(), found.gid())))
 }
 
 impl Shelved {
     /// Returns the time of creation.
-    pub(super) fn created_ms(&self) -> u64 {
+    pub(crate) fn created_ms(&self) -> u64 {
         milliseconds(&self.created).unwrap_or(u64::MAX)
     }
 
     /// Returns whether a rollback has saved this archive before it replaced the state.
-    pub(super) fn is_before_rollback(&self) -> bool {
+    pub(crate) fn is_before_rollback(&self) -> bool {
         self.name.contains(BEFORE_ROLLBACK)
     }
 
     /// Returns the place of the archive itself.
-    pub(super) fn place(&self) -> anyhow::Result<Location> {
+    pub(crate) fn place(&self) -> anyhow::Result<Location> {
         self.file.parse().map_err(anyhow::Error::msg)
     }
 }
@@ -224,12 +224,12 @@ async fn everything(place: &Location, output: Output) -> anyhow::Result<Vec<(Str
 }
 
 /// Returns all files of a place: the archives by cluster, the newest first, and the segments in the order of the log.
-pub(super) async fn all(place: &Location, output: Output) -> anyhow::Result<(Vec<Shelved>, Vec<Segment>)> {
+pub(crate) async fn all(place: &Location, output: Output) -> anyhow::Result<(Vec<Shelved>, Vec<Segment>)> {
     Ok(sorted(place, everything(place, output).await?))
 }
 
 /// Parses and sorts the names of the files.
-pub(super) fn sorted(place: &Location, files: Vec<(String, u64)>) -> (Vec<Shelved>, Vec<Segment>) {
+pub(crate) fn sorted(place: &Location, files: Vec<(String, u64)>) -> (Vec<Shelved>, Vec<Segment>) {
     let (mut archives, mut segments) = (Vec::new(), Vec::new());
     for (name, bytes) in files {
         archives.extend(shelved(place, name.clone(), bytes));
@@ -247,7 +247,7 @@ pub(super) fn sorted(place: &Location, files: Vec<(String, u64)>) -> (Vec<Shelve
 }
 
 /// Returns the time of the newest file, by cluster and epoch.
-pub(super) fn last_times(archives: &[Shelved], segments: &[Segment]) -> BTreeMap<(String, u32), u64> {
+pub(crate) fn last_times(archives: &[Shelved], segments: &[Segment]) -> BTreeMap<(String, u32), u64> {
     let of_archives = archives.iter().map(|it| (&it.cluster_id, it.epoch, it.created_ms()));
     let of_segments = segments.iter().map(|it| (&it.cluster_id, it.epoch, it.until_ms));
     let mut times = BTreeMap::new();
@@ -258,11 +258,11 @@ pub(super) fn last_times(archives: &[Shelved], segments: &[Segment]) -> BTreeMap
     times
 }
 
-pub(super) async fn segments(place: &Location, output: Output) -> anyhow::Result<Vec<Segment>> {
+pub(crate) async fn segments(place: &Location, output: Output) -> anyhow::Result<Vec<Segment>> {
     Ok(all(place, output).await?.1)
 }
 
-pub(super) async fn archives(place: &Location, output: Output) -> anyhow::Result<Vec<Shelved>> {
+pub(crate) async fn archives(place: &Location, output: Output) -> anyhow::Result<Vec<Shelved>> {
     Ok(all(place, output).await?.0)
 }
 
@@ -319,17 +319,6 @@ fn segment(place: &Location, name: String, bytes: u64) -> Option<Segment> {
     let (until_ms, id) = (milliseconds(parts.next()?)?, parts.next()?.to_owned());
     let (cluster_id, epoch) = (cluster.to_owned(), epoch.strip_prefix('e')?.parse().ok()?);
     Some(Segment { file: place.below(&name), cluster_id, epoch, first, last, until_ms, id, bytes, name })
-}
-
-pub(super) fn row(archive: &Shelved) -> Vec<Cell> {
-    output::row(&[&archive.created, &archive.index, &archive.epoch, &archive.bytes, &archive.file])
-}
-
-pub(super) async fn list(place: &Location, context: &Context) -> anyhow::Result<Exit> {
-    let archives = archives(place, context.output).await?;
-    context
-        .output
-        .result(&archives, || output::table(&["Created", "Index", "Epoch", "Bytes", "File"], archives.iter().map(row)))
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
 //! Limits the size of the kept log: old segments are bundled or removed, and the disk of a node is never filled.
 
 use super::{
-    backup_location::{self, Segment},
-    bundle::Bundle,
     draft::Draft,
+    listing::{self, Segment},
     location::Location,
     prune,
 };
 use crate::{
+    backup::archive::bundle::Bundle,
     backup_conf::{ARCHIVE_KEEP, BackupConf},
     context::Context,
     duration::now_ms,
@@ -33,19 +33,15 @@ const NEW_SHARE: u64 = 16;
 const STEP_SHARE: u64 = 4;
 
 /// How much of the log stays in a directory. In a bucket, all of it stays that an archive needs.
-#[derive(Debug, Clone, Copy, Default, clap::Args)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Bounds {
-    /// In a directory, remove log segments that are older
-    #[arg(long, value_name = "DAYS")]
-    keep_days: Option<u64>,
-    /// In a directory, remove the oldest log segments beyond this size
-    #[arg(long, value_name = "MIB")]
-    keep_mib: Option<u64>,
+    pub(crate) keep_days: Option<u64>,
+    pub(crate) keep_mib: Option<u64>,
 }
 
 /// What happens to old log if the disk of a node is nearly full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum OldLog {
+pub(crate) enum OldLog {
     /// The log is limited, so the oldest part of it makes room for newer log and archives.
     Removable,
     /// An operator keeps the whole log. Only an operator decides what to delete.
@@ -54,7 +50,7 @@ pub(super) enum OldLog {
 
 impl OldLog {
     /// Returns the rule that follows from the options of the services, for `snapshot save`, which has no bounds of its own.
-    pub(super) fn of_services() -> Self {
+    pub(crate) fn of_services() -> Self {
         Self::of_options(BackupConf::read().value(ARCHIVE_KEEP).unwrap_or_default())
     }
 
@@ -66,13 +62,13 @@ impl OldLog {
 
 impl Bounds {
     /// Returns whether the log may be shortened if the disk is nearly full. Without bounds, all of it is kept.
-    pub(super) fn old_log(self) -> OldLog {
+    pub(crate) fn old_log(self) -> OldLog {
         if self.keep_days.is_some() || self.keep_mib.is_some() { OldLog::Removable } else { OldLog::Kept }
     }
 
     /// Returns how much new log may be written before old segments are removed again: a small part of the permitted size, so that the log
     /// hardly exceeds it. In a bucket, no size is set.
-    pub(super) fn new_bytes_max(self, place: &Location) -> u64 {
+    pub(crate) fn new_bytes_max(self, place: &Location) -> u64 {
         let mib = self.keep_mib.filter(|_| !place.is_shared());
         mib.map_or(u64::MAX, |mib| mib.saturating_mul(MIB) / NEW_SHARE)
     }
@@ -162,14 +158,14 @@ fn doubled(segments: &[Segment]) -> impl Iterator<Item = &Segment> {
 }
 
 /// Removes and bundles old segments of a place.
-pub(super) async fn run(place: &Location, bounds: Bounds, context: &Context) -> anyhow::Result<()> {
+pub(crate) async fn run(place: &Location, bounds: Bounds, context: &Context) -> anyhow::Result<()> {
     let output = context.output;
-    let segments = backup_location::segments(place, output).await?;
+    let segments = listing::segments(place, output).await?;
     let beyond = if place.is_shared() { Vec::new() } else { bounds.beyond(&segments, now_ms()) };
     for segment in beyond.into_iter().chain(doubled(&segments)) {
         prune::remove(place, &segment.name, output).await?;
     }
-    let segments = backup_location::segments(place, output).await?;
+    let segments = listing::segments(place, output).await?;
     for some in ripe(&segments) {
         put_together(place, some, context).await?;
     }
@@ -205,14 +201,14 @@ pub(crate) fn is_nearly_full(dir: &Path) -> bool {
 
 /// Checks that a node on the same disk can continue after this many bytes are written. Removes the oldest log segments if that is necessary
 /// and permitted.
-pub(super) async fn make_room(place: &Location, bytes: u64, old_log: OldLog, output: Output) -> anyhow::Result<()> {
+pub(crate) async fn make_room(place: &Location, bytes: u64, old_log: OldLog, output: Output) -> anyhow::Result<()> {
     let Some(dir) = place.path() else { return Ok(()) };
     let needed = bytes.saturating_add(RESERVE_BYTES);
     if free(dir)? >= needed {
         return Ok(());
     }
     if old_log == OldLog::Removable && dir.exists() {
-        let segments = backup_location::segments(place, output).await?;
+        let segments = listing::segments(place, output).await?;
         for segment in (Bounds { keep_days: None, keep_mib: Some(0) }).beyond(&segments, 0) {
             prune::remove(place, &segment.name, output).await?;
             if free(dir)? >= needed {
@@ -249,7 +245,7 @@ mod tests {
         };
         let mut names: Vec<(String, u64)> = (1..=count).map(|n| (name(n, n, ".kls"), 1000)).collect();
         names.extend(bundle.map(|(first, last)| (name(first, last, ".kls.tgz"), 1000)));
-        backup_location::sorted(&place, names).1
+        listing::sorted(&place, names).1
     }
 
     #[test]
@@ -323,7 +319,7 @@ mod tests {
             std::fs::write(file, "log").expect("write");
         }
         let output = Output::new(false);
-        let left = async || backup_location::segments(&place, output).await.expect("list").len();
+        let left = async || listing::segments(&place, output).await.expect("list").len();
         assert_eq!(Bounds::default().old_log(), OldLog::of_options("--every 2s"));
         // No disk has room for this many bytes.
         let error = make_room(&place, u64::MAX, OldLog::Kept, output).await.expect_err("no room").to_string();

@@ -1,6 +1,6 @@
 //! Archives of one cluster in a place, and the log that continues them, identified by the names of the files.
 
-use super::backup_location::{self, Segment, Shelved};
+use super::listing::{self, Segment, Shelved};
 use konsul_api::{epoch::are_rivals, time::rfc3339};
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ const GIVEN_UP_MS: u64 = 24 * 3600 * 1000;
 
 /// The requested moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wanted {
+pub(crate) enum Wanted {
     /// The newest state that the place contains.
     Everything,
     /// The state after this log entry.
@@ -23,7 +23,7 @@ pub(super) enum Wanted {
 
 /// Archives and log segments of one cluster.
 #[derive(Debug)]
-pub(super) struct BackupIndex {
+pub(crate) struct BackupIndex {
     /// Sorted from newest to oldest.
     archives: Vec<Shelved>,
     /// In the order of the log.
@@ -34,8 +34,8 @@ pub(super) struct BackupIndex {
 
 /// The segments that continue an archive up to the moment.
 #[derive(Debug)]
-pub(super) struct Log<'k> {
-    pub(super) segments: Vec<&'k Segment>,
+pub(crate) struct Log<'k> {
+    pub(crate) segments: Vec<&'k Segment>,
     /// The last entry that follows without a gap.
     end: u64,
 }
@@ -52,7 +52,7 @@ pub(crate) struct Span {
 }
 
 /// Returns the ids of the clusters that have archives.
-pub(super) fn clusters(archives: &[Shelved]) -> Vec<&str> {
+pub(crate) fn clusters(archives: &[Shelved]) -> Vec<&str> {
     let mut clusters: Vec<&str> = archives.iter().map(|archive| archive.cluster_id.as_str()).collect();
     clusters.sort_unstable();
     clusters.dedup();
@@ -61,23 +61,23 @@ pub(super) fn clusters(archives: &[Shelved]) -> Vec<&str> {
 
 impl BackupIndex {
     /// Selects the files of one cluster from those of a place.
-    pub(super) fn of((mut archives, mut segments): (Vec<Shelved>, Vec<Segment>), cluster: &str, now_ms: u64) -> Self {
+    pub(crate) fn of((mut archives, mut segments): (Vec<Shelved>, Vec<Segment>), cluster: &str, now_ms: u64) -> Self {
         archives.retain(|archive| archive.cluster_id == cluster);
         segments.retain(|segment| segment.cluster_id == cluster);
         Self { archives, segments, now_ms }
     }
 
     /// Keeps only the files of this epoch. Returns whether it has an archive.
-    pub(super) fn keep_epoch(&mut self, epoch: u32) -> bool {
+    pub(crate) fn keep_epoch(&mut self, epoch: u32) -> bool {
         self.archives.retain(|archive| archive.epoch == epoch);
         self.segments.retain(|segment| segment.epoch == epoch);
         !self.archives.is_empty()
     }
 
     /// Keeps only one history of the cluster. If the cluster had several at that moment, the error describes them.
-    pub(super) fn keep_one_history(&mut self, wanted: Wanted) -> Result<(), String> {
+    pub(crate) fn keep_one_history(&mut self, wanted: Wanted) -> Result<(), String> {
         let Some(base) = self.bases(wanted).next() else { return Ok(()) };
-        let times = backup_location::last_times(&self.archives, &self.segments);
+        let times = listing::last_times(&self.archives, &self.segments);
         let until_ms = |epoch: u32| times.get(&(base.cluster_id.clone(), epoch)).copied().unwrap_or_default();
         let competes = |epoch: &u32| match wanted {
             _ if are_rivals(*epoch, base.epoch) => until_ms(*epoch).saturating_add(GIVEN_UP_MS) > base.created_ms(),
@@ -98,7 +98,7 @@ impl BackupIndex {
 
     /// Returns the archives from which the moment can be reached, the newest first. Their names contain the time of the host that made
     /// them, in whole seconds.
-    pub(super) fn bases(&self, wanted: Wanted) -> impl Iterator<Item = &Shelved> {
+    pub(crate) fn bases(&self, wanted: Wanted) -> impl Iterator<Item = &Shelved> {
         self.archives.iter().filter(move |archive| match wanted {
             Wanted::Everything => true,
             Wanted::Index(index) => archive.index <= index,
@@ -116,7 +116,7 @@ impl BackupIndex {
     }
 
     /// Returns the first archive after the moment.
-    pub(super) fn next(&self, wanted: Wanted) -> Option<&Shelved> {
+    pub(crate) fn next(&self, wanted: Wanted) -> Option<&Shelved> {
         self.archives.iter().rev().find(|archive| match wanted {
             Wanted::Everything => false,
             Wanted::Index(index) => archive.index > index,
@@ -125,7 +125,7 @@ impl BackupIndex {
     }
 
     /// Returns the log that continues this archive, as far as the moment needs it.
-    pub(super) fn behind<'k>(&'k self, base: &Shelved, wanted: Wanted) -> Log<'k> {
+    pub(crate) fn behind<'k>(&'k self, base: &Shelved, wanted: Wanted) -> Log<'k> {
         let mut log = Log { segments: Vec::new(), end: base.index };
         // A clock may have been ahead for hours. The entries after that have earlier times.
         let is_early = |segment: &Segment, ms: u64| {
@@ -164,7 +164,7 @@ impl BackupIndex {
     }
 
     /// Returns the period of which every moment up to the newest one can be restored, or `None` if no log continues the newest archive.
-    pub(super) fn span(&self) -> Option<Span> {
+    pub(crate) fn span(&self) -> Option<Span> {
         let newest = self.archives.first()?;
         let end = self.behind(newest, Wanted::Everything).end;
         let is_whole = |archive: &&Shelved| {
@@ -193,7 +193,7 @@ mod tests {
             format!("{CLUSTER}/e{epoch}/log/{first:020}-{last:020}-20261220T1400{s:02}Z-{last}.kls")
         };
         let names = archives.iter().map(archive).chain(segments.iter().map(segment));
-        BackupIndex::of(backup_location::sorted(&place, names.map(|name| (name, 1)).collect()), CLUSTER, at(60))
+        BackupIndex::of(listing::sorted(&place, names.map(|name| (name, 1)).collect()), CLUSTER, at(60))
     }
 
     /// Converts seconds after 14:00 to milliseconds since 1970.
@@ -260,7 +260,7 @@ mod tests {
             |epoch: u32, day: u32| format!("{CLUSTER}/e{epoch}/base/{:020}-202612{day}T140000Z-1b2c3d4e.kbs", 10);
         let place: Location = "backups".parse().expect("a place");
         let files = [name(1_000_002, 18), name(1_000_001, 20)].map(|name| (name, 1));
-        let mut kept = BackupIndex::of(backup_location::sorted(&place, files.into()), CLUSTER, at(60));
+        let mut kept = BackupIndex::of(listing::sorted(&place, files.into()), CLUSTER, at(60));
         assert_eq!(kept.keep_one_history(Wanted::Everything), Ok(()));
         assert_eq!(kept.bases(Wanted::Everything).map(|archive| archive.epoch).collect::<Vec<_>>(), [1_000_001]);
     }
@@ -287,7 +287,7 @@ mod tests {
         // The clock is five hours ahead for one segment, and more than a year behind for another.
         let old = name(41, 50, "150000").replace("20261220", "20250101");
         let files = [archive, name(11, 20, "190000"), name(21, 30, "140010"), name(31, 40, "180000"), old];
-        let all = backup_location::sorted(&place, files.map(|name| (name, 1)).into());
+        let all = listing::sorted(&place, files.map(|name| (name, 1)).into());
         let kept = BackupIndex::of(all, CLUSTER, at(8 * 3600));
         let wanted = Wanted::Time(at(20));
         let log = kept.behind(kept.bases(wanted).next().expect("an archive"), wanted);

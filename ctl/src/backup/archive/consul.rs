@@ -5,9 +5,7 @@
 use super::age::Readable;
 use crate::{
     checksum::Checksum,
-    context::Context,
     exit::{Exit, Stopped},
-    output,
 };
 use anyhow::Context as _;
 use serde::Deserialize;
@@ -37,34 +35,21 @@ struct Meta {
 
 /// The properties of a verified archive.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub(super) struct Archive {
-    pub(super) id: String,
-    pub(super) index: u64,
-    pub(super) term: u64,
-    pub(super) version: u64,
+pub(crate) struct Archive {
+    pub(crate) id: String,
+    pub(crate) index: u64,
+    pub(crate) term: u64,
+    pub(crate) version: u64,
     /// Size of the unpacked state.
-    pub(super) state_bytes: u64,
+    pub(crate) state_bytes: u64,
     /// Size of the file.
-    pub(super) file_bytes: u64,
+    pub(crate) file_bytes: u64,
     /// SHA-256 of the state in hex.
-    pub(super) state_sha256: String,
-}
-
-pub(super) fn show(archive: &Archive, context: &Context) -> anyhow::Result<Exit> {
-    context.output.result(archive, || {
-        output::fields(&[
-            ("Id", archive.id.clone()),
-            ("Index", archive.index.to_string()),
-            ("Term", archive.term.to_string()),
-            ("Version", archive.version.to_string()),
-            ("State", format!("{} bytes, SHA-256 {}", archive.state_bytes, archive.state_sha256)),
-            ("File", format!("{} bytes, sums verified", archive.file_bytes)),
-        ])
-    })
+    pub(crate) state_sha256: String,
 }
 
 /// Reads the whole archive and compares the checksums.
-pub(super) fn verify(archive: &Readable) -> anyhow::Result<Archive> {
+pub(crate) fn verify(archive: &Readable) -> anyhow::Result<Archive> {
     let name = archive.name();
     let open = || format!("open {name}");
     let file = fs::File::open(archive.path()).with_context(open)?;

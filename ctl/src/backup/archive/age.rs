@@ -31,37 +31,29 @@ const PROGRAM: &str = "age";
 /// The first bytes of every file that `age` encrypted.
 const HEAD: &[u8] = b"age-encryption.org/";
 /// Suffix of the name of an encrypted archive.
-pub(super) const SUFFIX: &str = ".age";
+pub(crate) const SUFFIX: &str = ".age";
 
 /// The recipients who can decrypt an archive.
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Recipients {
-    /// Encrypt for this recipient of `age` (age1…); may be repeated [default, except for a single FILE: as in /etc/konsul/backup.conf]
-    #[arg(long = "recipient", value_name = "RECIPIENT")]
-    recipients: Vec<String>,
-    /// Encrypt for the recipients in this file; may be repeated
-    #[arg(long = "recipients-file", value_name = "FILE")]
-    files: Vec<PathBuf>,
-    /// Do not encrypt, although /etc/konsul/backup.conf names recipients
-    #[arg(long, conflicts_with_all = ["recipients", "files"])]
-    no_encryption: bool,
+    pub(crate) recipients: Vec<String>,
+    pub(crate) files: Vec<PathBuf>,
+    pub(crate) no_encryption: bool,
 }
 
 /// The key that decrypts an archive.
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Identity {
-    /// The identity file of `age` that decrypts the archive
-    #[arg(long, value_name = "FILE")]
-    identity: Option<PathBuf>,
+    pub(crate) identity: Option<PathBuf>,
 }
 
 impl Identity {
-    pub(super) fn is_given(&self) -> bool {
+    pub(crate) fn is_given(&self) -> bool {
         self.identity.is_some()
     }
 
     /// Checks that the identity file can be read, if one is named. `remedy` is the alternative to running this program as the file's owner.
-    pub(super) fn check(&self, remedy: &str) -> anyhow::Result<()> {
+    pub(crate) fn check(&self, remedy: &str) -> anyhow::Result<()> {
         self.identity.as_deref().map_or(Ok(()), |file| precondition::readable(file, remedy))
     }
 }
@@ -132,21 +124,21 @@ impl Recipients {
     }
 
     /// Returns the recipients of everything that is written to a backup destination: these, or else those of the daily backup.
-    pub(super) fn or_configured(&self) -> anyhow::Result<Self> {
+    pub(crate) fn or_configured(&self) -> anyhow::Result<Self> {
         if self.is_unspecified() { Self::intended(&BackupConf::read()) } else { Ok(self.clone()) }
     }
 
     /// Returns whether the command line leaves the encryption to the settings.
-    pub(super) fn is_unspecified(&self) -> bool {
+    pub(crate) fn is_unspecified(&self) -> bool {
         self.is_nobody() && !self.no_encryption
     }
 
-    pub(super) fn add(&mut self, recipient: String) {
+    pub(crate) fn add(&mut self, recipient: String) {
         self.recipients.push(recipient);
     }
 
     /// Returns a hash by which servers compare their recipients, or an empty text without any. A file counts by its name.
-    pub(super) fn hash(&self) -> String {
+    pub(crate) fn hash(&self) -> String {
         let files = self.files.iter().map(|file| file.display().to_string());
         let mut all: Vec<String> = self.recipients.iter().cloned().chain(files).collect();
         all.sort();
@@ -177,7 +169,7 @@ impl Recipients {
     }
 
     /// Encrypts everything that is written to the returned value into this file.
-    pub(super) fn encrypt(&self, to: fs::File) -> anyhow::Result<Encrypting> {
+    pub(crate) fn encrypt(&self, to: fs::File) -> anyhow::Result<Encrypting> {
         // `age` would repeat it in its error, which the cluster shows to others.
         if self.recipients.iter().any(|recipient| recipient.starts_with("AGE-SECRET-KEY-")) {
             return Err(unmet("a recipient is a private key; name its public part, which `age-keygen -y` prints"));
@@ -193,14 +185,14 @@ impl Recipients {
 }
 
 /// A running `age` process that encrypts.
-pub(super) struct Encrypting {
+pub(crate) struct Encrypting {
     child: Child,
     /// `age` reads these files after it has started, so they must be kept.
     _files: Vec<KeyFile>,
 }
 
 impl Encrypting {
-    pub(super) fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
+    pub(crate) fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
         let stdin = self.child.stdin.as_mut().context("age does not accept more input")?;
         match stdin.write_all(bytes) {
             Ok(()) => Ok(()),
@@ -211,7 +203,7 @@ impl Encrypting {
     }
 
     /// Closes the input, and waits until everything is encrypted.
-    pub(super) fn finish(mut self) -> anyhow::Result<()> {
+    pub(crate) fn finish(mut self) -> anyhow::Result<()> {
         drop(self.child.stdin.take());
         match ended(self.child)? {
             (true, _) => Ok(()),
@@ -235,7 +227,7 @@ fn copied(mut from: fs::File, name: &str) -> anyhow::Result<Scratch> {
 
 /// An archive that can be read: a named file, or a fetched or decrypted one without a name.
 #[derive(Debug)]
-pub(super) struct Readable {
+pub(crate) struct Readable {
     /// The name for messages.
     name: String,
     place: BackingFile,
@@ -252,12 +244,12 @@ const FIRST_BYTES: u64 = 32;
 
 impl Readable {
     /// Opens a file that can be read more than once, and at any position.
-    pub(super) fn file(path: &Path) -> Self {
+    pub(crate) fn file(path: &Path) -> Self {
         Self { name: path.display().to_string(), place: BackingFile::File(path.to_owned()) }
     }
 
     /// Opens an argument of the user: a file, a pipe, or `-` for standard input.
-    pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn open(path: &Path) -> anyhow::Result<Self> {
         let is_stdin = path == Path::new("-");
         let name = if is_stdin { "standard input".to_owned() } else { path.display().to_string() };
         let opened =
@@ -275,21 +267,21 @@ impl Readable {
     }
 
     /// Wraps a temporary file with the content of `name`.
-    pub(super) fn scratch(name: String, scratch: Scratch) -> Self {
+    pub(crate) fn scratch(name: String, scratch: Scratch) -> Self {
         Self { name, place: BackingFile::Scratch(scratch) }
     }
 
     /// Sets the name for messages, because that of a temporary file says nothing.
-    pub(super) fn called(self, name: String) -> Self {
+    pub(crate) fn called(self, name: String) -> Self {
         Self { name, ..self }
     }
 
-    pub(super) fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
     /// Returns the format, which the first bytes identify.
-    pub(super) fn format(&self) -> anyhow::Result<Format> {
+    pub(crate) fn format(&self) -> anyhow::Result<Format> {
         let mut head = Vec::new();
         let file = fs::File::open(self.path()).with_context(|| format!("open {}", self.name))?;
         file.take(format::HEAD_BYTES).read_to_end(&mut head).with_context(|| format!("read {}", self.name))?;
@@ -297,7 +289,7 @@ impl Readable {
     }
 
     /// Returns the path by which this process can read the archive.
-    pub(super) fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         match &self.place {
             BackingFile::File(path) => path.clone(),
             BackingFile::Scratch(scratch) => scratch.path(),
@@ -305,7 +297,7 @@ impl Readable {
     }
 
     /// Adds an argument to the command: the path by which it can read the archive.
-    pub(super) fn pass_to(&self, command: &mut Command) -> anyhow::Result<()> {
+    pub(crate) fn pass_to(&self, command: &mut Command) -> anyhow::Result<()> {
         match &self.place {
             BackingFile::File(path) => command.arg(path),
             BackingFile::Scratch(scratch) => command.arg("/dev/stdin").stdin(scratch.handle()?),
@@ -314,7 +306,7 @@ impl Readable {
     }
 
     /// Returns the archive unchanged, or decrypted if it is encrypted.
-    pub(super) fn decrypted(self, identity: &Identity) -> anyhow::Result<Self> {
+    pub(crate) fn decrypted(self, identity: &Identity) -> anyhow::Result<Self> {
         let read = || format!("read {}", self.name);
         let mut head = Vec::new();
         let file = fs::File::open(self.path()).with_context(read)?;

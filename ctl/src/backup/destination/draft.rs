@@ -1,7 +1,8 @@
 //! An archive that is still incomplete or unverified. Afterwards it gets its name, or is copied to its destination.
 
-use super::{Location, age::Readable, backup_location, stamp::Stamp};
+use super::{listing, location::Location};
 use crate::{
+    backup::archive::{age::Readable, stamp::Stamp},
     checksum::Checksum,
     file::{Destination, Scratch, Stream, WholeFile},
     output::{Output, ReaderGone},
@@ -18,7 +19,7 @@ use std::{
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// The temporary location of the archive, and its destination.
-pub(super) enum Draft {
+pub(crate) enum Draft {
     /// In the directory of its destination.
     File { file: WholeFile, path: PathBuf },
     /// In a temporary file, for a pipe, a device or standard output.
@@ -29,7 +30,7 @@ pub(super) enum Draft {
 
 impl Draft {
     /// Creates a draft for a path on the command line.
-    pub(super) fn of_file(path: &Path, output: Output) -> anyhow::Result<Self> {
+    pub(crate) fn of_file(path: &Path, output: Output) -> anyhow::Result<Self> {
         Ok(match Destination::of(path, output)? {
             Destination::File(target) => Self::File { file: WholeFile::create(target)?, path: path.to_owned() },
             Destination::Stream(to) => Self::Stream { scratch: Scratch::create()?, to },
@@ -37,12 +38,12 @@ impl Draft {
     }
 
     /// Creates a draft for a shelf, under this name.
-    pub(super) async fn of_shelf(place: &Location, name: String, output: Output) -> anyhow::Result<Self> {
+    pub(crate) async fn of_shelf(place: &Location, name: String, output: Output) -> anyhow::Result<Self> {
         Ok(match place {
             Location::Path(dir) => {
-                let path = backup_location::file(dir, &name)?;
+                let path = listing::file(dir, &name)?;
                 let file = WholeFile::create(path.clone())?;
-                if let Some((uid, gid)) = backup_location::foreign_owner(dir)? {
+                if let Some((uid, gid)) = listing::foreign_owner(dir)? {
                     fchown(file.handle()?, Some(uid), Some(gid)).with_context(|| format!("hand over {name}"))?;
                 }
                 Self::File { file, path }
@@ -55,12 +56,12 @@ impl Draft {
     }
 
     /// Returns whether the destination is standard output.
-    pub(super) fn is_stdout(&self) -> bool {
+    pub(crate) fn is_stdout(&self) -> bool {
         matches!(self, Self::Stream { to: Stream::Stdout(_), .. })
     }
 
     /// Returns another handle for writing.
-    pub(super) fn handle(&self) -> anyhow::Result<fs::File> {
+    pub(crate) fn handle(&self) -> anyhow::Result<fs::File> {
         match self {
             Self::File { file, .. } => file.handle(),
             Self::Stream { scratch, .. } => scratch.handle(),
@@ -68,7 +69,7 @@ impl Draft {
         }
     }
 
-    pub(super) fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
+    pub(crate) fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
         match self {
             Self::File { file, .. } => file.write(bytes),
             Self::Stream { scratch, .. } => scratch.write(bytes),
@@ -77,7 +78,7 @@ impl Draft {
     }
 
     /// Returns the content so far as a readable archive.
-    pub(super) fn readable(&mut self) -> anyhow::Result<Readable> {
+    pub(crate) fn readable(&mut self) -> anyhow::Result<Readable> {
         match self {
             Self::File { file, .. } => Ok(Readable::file(file.flushed()?)),
             Self::Stream { scratch, to } => Ok(Readable::scratch(to.name(), scratch.again()?)),
@@ -86,22 +87,22 @@ impl Draft {
     }
 
     /// Adds the size and the checksum of the complete content to the generated name.
-    pub(super) fn stamped(mut self) -> anyhow::Result<Self> {
+    pub(crate) fn stamped(mut self) -> anyhow::Result<Self> {
         let stamp = Stamp::of(Checksum::of_file(&self.readable()?.path())?);
         match &mut self {
             Self::File { file, path } => {
-                let name = backup_location::stamped(&path.file_name().unwrap_or_default().to_string_lossy(), &stamp);
+                let name = listing::stamped(&path.file_name().unwrap_or_default().to_string_lossy(), &stamp);
                 path.set_file_name(name);
                 file.set_path(path.clone());
             }
-            Self::Bucket { name, .. } => *name = backup_location::stamped(name, &stamp),
+            Self::Bucket { name, .. } => *name = listing::stamped(name, &stamp),
             Self::Stream { .. } => {}
         }
         Ok(self)
     }
 
     /// Moves the archive to its destination, and returns that place.
-    pub(super) async fn finish(self) -> anyhow::Result<String> {
+    pub(crate) async fn finish(self) -> anyhow::Result<String> {
         match self {
             Self::File { file, path } => {
                 file.finish()?;

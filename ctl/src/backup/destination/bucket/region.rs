@@ -76,7 +76,7 @@ async fn of_instance(connector: &Connector) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{cmd::snapshot::bucket::progress::Progress, output::Output};
+    use crate::{backup::destination::bucket::progress::Progress, output::Output};
     use std::sync::Arc;
     use tokio::{
         io::{AsyncReadExt as _, AsyncWriteExt as _},

@@ -11,18 +11,18 @@ const DIGITS: usize = 16;
 
 /// Written as `BYTESxSUM`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Stamp {
-    pub(super) bytes: u64,
+pub(crate) struct Stamp {
+    pub(crate) bytes: u64,
     sum: String,
 }
 
 impl Stamp {
-    pub(super) fn of(sum: Checksum) -> Self {
+    pub(crate) fn of(sum: Checksum) -> Self {
         Self { bytes: sum.bytes(), sum: sum.into_hex().chars().take(DIGITS).collect() }
     }
 
     /// Returns `None` for a file of an earlier version.
-    pub(super) fn in_name(name: &str) -> Option<Self> {
+    pub(crate) fn in_name(name: &str) -> Option<Self> {
         name.rsplit('/').next()?.split(['-', '.']).find_map(|part| {
             let (bytes, sum) = part.split_once('x')?;
             Some(Self { bytes: bytes.parse().ok()?, sum: sum.to_owned() })

@@ -5,7 +5,7 @@ use konsul_api::archive::MAGIC;
 
 /// The format of an archive.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Format {
+pub(crate) enum Format {
     /// An archive of the whole state, which can be tested by restoring it
     #[default]
     Konsul,
@@ -14,11 +14,11 @@ pub(super) enum Format {
 }
 
 /// Number of first bytes that identify the format.
-pub(super) const HEAD_BYTES: u64 = 8;
+pub(crate) const HEAD_BYTES: u64 = 8;
 
 impl Format {
     /// Returns the format of a file with these first bytes. `name` appears in the error.
-    pub(super) fn of(head: &[u8], name: &str) -> anyhow::Result<Self> {
+    pub(crate) fn of(head: &[u8], name: &str) -> anyhow::Result<Self> {
         if head.starts_with(&MAGIC) {
             return Ok(Self::Konsul);
         }

@@ -15,11 +15,9 @@ use std::{
 const PROGRAM: &str = "konsuld";
 
 /// Where the daemon's program is.
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Konsuld {
-    /// Path of konsuld, which reads archives and data directories [default: next to konsulctl, else in $PATH]
-    #[arg(long, value_name = "FILE")]
-    konsuld: Option<PathBuf>,
+    pub(crate) konsuld: Option<PathBuf>,
 }
 
 impl Konsuld {
@@ -39,14 +37,14 @@ impl Konsuld {
     }
 
     /// Returns the command `konsuld archive WHAT FILE`.
-    pub(super) fn archive(&self, what: &str, archive: &Readable) -> anyhow::Result<Command> {
+    pub(crate) fn archive(&self, what: &str, archive: &Readable) -> anyhow::Result<Command> {
         let mut command = self.command(None);
         archive.pass_to(command.args(["archive", what]))?;
         Ok(command)
     }
 
     /// Checks every byte of an archive and describes it.
-    pub(super) fn inspect(&self, archive: &Readable) -> anyhow::Result<ArchiveFacts> {
+    pub(crate) fn inspect(&self, archive: &Readable) -> anyhow::Result<ArchiveFacts> {
         answer(&mut self.archive("inspect", archive)?)
     }
 }

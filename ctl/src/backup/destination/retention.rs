@@ -4,35 +4,27 @@ use chrono::NaiveDate;
 use std::collections::BTreeSet;
 
 /// How many are kept of each kind.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::Args)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Keep {
-    /// Keep the newest N
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    keep_last: usize,
-    /// Keep the newest of each of the last N days with an archive
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    keep_daily: usize,
-    /// Keep the newest of each of the last N weeks with an archive
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    keep_weekly: usize,
-    /// Keep the newest of each of the last N months with an archive
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    keep_monthly: usize,
+    pub(crate) keep_last: usize,
+    pub(crate) keep_daily: usize,
+    pub(crate) keep_weekly: usize,
+    pub(crate) keep_monthly: usize,
 }
 
 impl Keep {
     /// Returns the default rules: a day of hourly archives, a week of daily ones and a month of weekly ones.
-    pub(super) fn usual() -> Self {
+    pub(crate) fn usual() -> Self {
         Self { keep_last: 24, keep_daily: 7, keep_weekly: 5, keep_monthly: 0 }
     }
 
     /// Returns whether no rule keeps anything.
-    pub(super) fn is_nothing(self) -> bool {
+    pub(crate) fn is_nothing(self) -> bool {
         self.keep_last + self.keep_daily + self.keep_weekly + self.keep_monthly == 0
     }
 
     /// Decides for each archive of one cluster whether it is kept. The list begins with the newest one, which is always kept.
-    pub(super) fn plan(self, newest_first: &[NaiveDate]) -> Vec<bool> {
+    pub(crate) fn plan(self, newest_first: &[NaiveDate]) -> Vec<bool> {
         let mut kept = vec![false; newest_first.len()];
         for is_kept in kept.iter_mut().take(self.keep_last.max(1)) {
             *is_kept = true;

@@ -15,7 +15,7 @@ use std::{
 
 const PROGRAM: &str = "age-keygen";
 
-pub(super) fn path() -> Option<PathBuf> {
+pub(crate) fn path() -> Option<PathBuf> {
     Some(file::state_home()?.join("konsul-copies.key"))
 }
 
@@ -26,7 +26,7 @@ fn printed_by(command: &mut Command) -> anyhow::Result<String> {
 }
 
 /// Returns the public part of the key, which is created at its first use.
-pub(super) fn recipient() -> anyhow::Result<String> {
+pub(crate) fn recipient() -> anyhow::Result<String> {
     let path = path().context("neither XDG_STATE_HOME nor HOME is set")?;
     if !path.exists() {
         let key = printed_by(&mut Command::new(PROGRAM))?;

@@ -1,20 +1,20 @@
 //! Places of archives: a path on this host, or a bucket of an object store.
 
-use super::{
-    age::{Readable, Recipients},
-    copy_key,
-};
 use crate::{
+    backup::archive::{
+        age::{Readable, Recipients},
+        copy_key,
+    },
     backup_conf::{Access, BACKUP_TO, BackupConf},
     context::Context,
     output::Output,
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use konsul_api::archive::{BackupDestination, DEFAULT_DESTINATION};
-use std::pin::pin;
 use std::{
     fmt,
     path::{Path, PathBuf},
+    pin::pin,
     str::FromStr,
 };
 
@@ -55,17 +55,17 @@ impl Location {
     }
 
     /// Returns whether the services of this host have another destination, so that this one only has extra copies.
-    pub(super) fn is_extra(&self) -> bool {
+    pub(crate) fn is_extra(&self) -> bool {
         Self::of_services(&BackupConf::read()).is_some_and(|configured| !self.is_same(&configured))
     }
 
-    pub(super) fn is_same(&self, other: &Self) -> bool {
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
         let real = |place: &Self| place.path()?.canonicalize().ok();
         self == other || real(self).is_some_and(|path| Some(path) == real(other))
     }
 
     /// Returns the name for reports. It is the same for all spellings of the configured destination.
-    pub(super) fn reported_name(&self) -> String {
+    pub(crate) fn reported_name(&self) -> String {
         let configured = Self::of_services(&BackupConf::read()).filter(|configured| self.is_same(configured));
         match configured.as_ref().unwrap_or(self) {
             Self::Path(path) => {
@@ -77,7 +77,7 @@ impl Location {
     }
 
     /// Returns the recipients of new files in this location, given those that the command line has `named`.
-    pub(super) fn recipients(&self, named: &Recipients, output: Output) -> anyhow::Result<Recipients> {
+    pub(crate) fn recipients(&self, named: &Recipients, output: Output) -> anyhow::Result<Recipients> {
         let mut found = named.or_configured()?;
         if !named.is_unspecified() || found.is_nobody() || !self.is_extra() || *self == Self::usual() {
             return Ok(found);
@@ -133,7 +133,7 @@ impl fmt::Display for Location {
 
 impl Location {
     /// Describes the place of the file with this name.
-    pub(super) fn below(&self, name: &str) -> String {
+    pub(crate) fn below(&self, name: &str) -> String {
         match self {
             Self::Path(dir) => dir.join(name).display().to_string(),
             Self::Bucket(address) => format!("{address}/{name}"),
@@ -141,12 +141,12 @@ impl Location {
     }
 
     /// Returns whether all nodes share the content of the place.
-    pub(super) fn is_shared(&self) -> bool {
+    pub(crate) fn is_shared(&self) -> bool {
         self.path().is_none()
     }
 
     /// Returns whether this is a place of archives, and not an archive.
-    pub(super) async fn is_directory(&self, context: &Context) -> anyhow::Result<bool> {
+    pub(crate) async fn is_directory(&self, context: &Context) -> anyhow::Result<bool> {
         match self {
             Self::Path(path) => Ok(path.is_dir()),
             Self::Bucket(address) => {
@@ -156,7 +156,7 @@ impl Location {
     }
 
     /// Returns the archive in this place, and fetches it first if it is in a bucket.
-    pub(super) async fn fetch(&self, context: &Context) -> anyhow::Result<Readable> {
+    pub(crate) async fn fetch(&self, context: &Context) -> anyhow::Result<Readable> {
         match self {
             Self::Path(path) => Readable::open(path),
             Self::Bucket(address) => {
@@ -167,7 +167,7 @@ impl Location {
     }
 
     /// Reads small files below this place in the order of their arrival, and passes each to `keep` with its position in `names`.
-    pub(super) async fn fetch_each(
+    pub(crate) async fn fetch_each(
         &self,
         names: &[&str],
         context: &Context,

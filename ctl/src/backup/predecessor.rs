@@ -1,20 +1,26 @@
 //! Notices a restore that has chosen the backup of a new cluster, although the destination also has the lost cluster that it replaces.
 
-use super::{Konsuld, Location, age::Readable, backup_index, backup_location::Shelved, daemon};
+use super::{
+    archive::{
+        age::Readable,
+        daemon::{self, Konsuld},
+    },
+    destination::{backup_index, listing::Shelved, location::Location},
+};
 use crate::{context::Context, exit::unmet, shell};
 use konsul_api::kv::NOTIFICATIONS;
 use serde_json::Value;
 
 /// A cluster whose archives in a destination end before those of the chosen cluster begin.
 #[derive(Debug)]
-pub(super) struct Predecessor {
+pub(crate) struct Predecessor {
     cluster_id: String,
     place: Location,
 }
 
 impl Predecessor {
     /// Returns the latest such cluster. Clusters that save to one destination at the same time are not predecessors.
-    pub(super) fn of(chosen: &str, archives: &[Shelved], place: &Location) -> Option<Self> {
+    pub(crate) fn of(chosen: &str, archives: &[Shelved], place: &Location) -> Option<Self> {
         let times = |id: &str| -> Vec<u64> {
             archives.iter().filter(|archive| archive.cluster_id == id).map(Shelved::created_ms).collect()
         };
@@ -26,7 +32,7 @@ impl Predecessor {
     }
 
     /// Refuses the chosen archive if it has no key of a user. Otherwise only names the predecessor, in a command with these `options`.
-    pub(super) fn check(
+    pub(crate) fn check(
         &self,
         chosen: &Readable,
         options: &str,

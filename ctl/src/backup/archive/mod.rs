@@ -1,0 +1,9 @@
+//! A single archive or bundle of log segments: its format, encryption and checksum.
+
+pub(crate) mod age;
+pub(super) mod bundle;
+pub(crate) mod consul;
+pub(super) mod copy_key;
+pub(crate) mod daemon;
+pub(crate) mod format;
+pub(super) mod stamp;

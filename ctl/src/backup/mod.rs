@@ -1,0 +1,25 @@
+//! Saves, verifies and restores backups, and archives the log. A file counts as a backup only after its bytes were read back and compared.
+
+pub(crate) mod archive;
+pub(crate) mod destination;
+pub(crate) mod follow;
+mod log;
+mod log_health;
+pub(crate) mod point_in_time;
+pub(crate) mod predecessor;
+pub(crate) mod report;
+pub(crate) mod restore;
+pub(crate) mod save;
+pub(crate) mod scheduled_node;
+pub(crate) mod time_parser;
+pub(crate) mod verify;
+pub(crate) mod weekly_test;
+
+use std::time::Duration;
+
+/// Timeout of building or restoring an archive. For a large state, minutes pass before the first byte of the answer.
+const PATIENCE: Duration = Duration::from_secs(1800);
+
+/// Returns the mistakes in `backup.conf`, or `None` if this user cannot read it. The file contains options, so only the command line can
+/// judge it.
+pub(crate) type SettingsCheck = fn() -> Option<Vec<String>>;

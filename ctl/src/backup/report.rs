@@ -1,0 +1,78 @@
+//! Reports backups and their failures to the cluster, and reads these reports. The cluster decides which of them are problems.
+
+use crate::{backup_conf::BackupConf, client::ApiRequest, cluster::host_settings::BACKUP, context::Context};
+use anyhow::Context as _;
+use konsul_api::{
+    archive::{BackupKind, BackupReport, BackupStatus},
+    cluster::ClusterStatus,
+};
+
+/// Even if JSON escapes every character, a report with such a cause is within the limit of the server.
+const CAUSE_CHARS_MAX: usize = 500;
+
+/// Reports a backup or a test restore that has succeeded.
+pub(crate) async fn tell(report: &BackupReport, context: &Context) -> anyhow::Result<()> {
+    let told = async {
+        if !(report.on_shelf && is_second_copy(context).await?) {
+            return send(report, context).await;
+        }
+        // Other hosts do not look for the newest archive here, and their failures continue.
+        send(&BackupReport { on_shelf: false, ..report.clone() }, context).await?;
+        resolve(report.kind, context).await
+    };
+    told.await.context("the operation succeeded, but the report to the cluster failed")
+}
+
+/// Returns whether this host keeps backups in addition to those of the leader.
+pub(crate) async fn is_second_copy(context: &Context) -> anyhow::Result<bool> {
+    if !BackupConf::read().has_own_copy() {
+        return Ok(false);
+    }
+    let status: ClusterStatus = context.client.get("/v1/cluster/status").await?;
+    Ok(status.leader.is_none_or(|leader| leader.id != status.node.id))
+}
+
+/// Reports a failure to the answering node, which counts it. With an error, it is also a problem until the job succeeds: that suits the
+/// backup destination, but no single file. If the report fails too, the caller still prints the original failure.
+pub(crate) async fn tell_failure(kind: BackupKind, error: Option<&anyhow::Error>, context: &Context) {
+    let cause = error.map(|error| format!("{error:#}")).unwrap_or_default();
+    if let Err(error) = fail(kind, &cause, context).await {
+        context.output.warn(&format!("the failure could not be reported to the node: {error:#}"));
+    }
+}
+
+pub(crate) async fn fail(kind: BackupKind, cause: &str, context: &Context) -> anyhow::Result<()> {
+    let is_of_leader = matches!(kind, BackupKind::Saved | BackupKind::Verified) && !BackupConf::read().has_own_copy();
+    let cause = cause.chars().take(CAUSE_CHARS_MAX).collect();
+    send(&BackupReport { kind, failed: true, cause, on_shelf: is_of_leader, ..BackupReport::default() }, context).await
+}
+
+/// Ends the failure of a job on the answering node.
+pub(crate) async fn resolve(kind: BackupKind, context: &Context) -> anyhow::Result<()> {
+    send(&BackupReport { kind, resolved: true, ..BackupReport::default() }, context).await
+}
+
+/// Reports a failure with these causes. An empty list ends the failure.
+pub(crate) async fn tell_causes(kind: BackupKind, causes: &[String], context: &Context) -> anyhow::Result<()> {
+    if causes.is_empty() { resolve(kind, context).await } else { fail(kind, &causes.join("; "), context).await }
+}
+
+async fn send(report: &BackupReport, context: &Context) -> anyhow::Result<()> {
+    let mut told: Result<BackupStatus, _> = context.client.json(&ApiRequest::put(BACKUP).json(report)?).await;
+    // A node that still runs an earlier version knows no cause or destination, but it counts the report.
+    if told.as_ref().is_err_and(|error| error.status() == Some(400)) {
+        let plain = BackupReport { cause: String::new(), destination: None, restorable: None, ..report.clone() };
+        told = context.client.json(&ApiRequest::put(BACKUP).json(&plain)?).await;
+    }
+    Ok(told.map(drop)?)
+}
+
+/// Returns the previous reports.
+pub(crate) async fn told(context: &Context) -> anyhow::Result<BackupStatus> {
+    Ok(context.client.get(BACKUP).await?)
+}
+
+/// Returns the reports that the answering node has, also without a leader.
+pub(crate) async fn known_here(context: &Context) -> anyhow::Result<BackupStatus> {
+    Ok(context.client.get("/v1/cluster/backup?stale").await?)
+}

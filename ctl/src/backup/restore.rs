@@ -1,0 +1,121 @@
+//! Sends an archive to the cluster, which verifies it and replaces its state.
+
+use super::{
+    PATIENCE,
+    archive::{age::Readable, consul, daemon::Konsuld, format::Format},
+    save::leaderless,
+};
+use crate::{
+    client::{Answer, ApiRequest, ClientError},
+    context::Context,
+    exit::{Exit, Stopped, unmet},
+    path,
+};
+use anyhow::Context as _;
+use konsul_api::archive::RestoreAnswer;
+use serde::{Serialize, de::DeserializeOwned};
+use std::path::Path;
+
+const ARCHIVE: &str = "/v1/cluster/archive";
+
+/// How careful to be.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct How {
+    pub(crate) yes: bool,
+    pub(crate) dry_run: bool,
+    pub(crate) allow_cluster_change: bool,
+    pub(crate) allow_datacenter_change: bool,
+}
+
+impl How {
+    /// Returns the options that a suggested command repeats, each after a space. Another state needs a new confirmation.
+    pub(crate) fn repeated_options(self) -> String {
+        let flags = [(self.allow_datacenter_change, " --allow-datacenter-change"), (self.dry_run, " --dry-run")];
+        flags.into_iter().filter_map(|(is_given, flag)| is_given.then_some(flag)).collect()
+    }
+}
+
+/// The archive that replaced the state of the cluster.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+pub(crate) enum Restored {
+    Konsul(Box<RestoreAnswer>),
+    Consul(consul::Archive),
+}
+
+/// Replaces the state of the cluster without asking for confirmation.
+pub(crate) async fn replace(
+    from: &Readable,
+    how: How,
+    konsuld: &Konsuld,
+    context: &Context,
+) -> anyhow::Result<Restored> {
+    Ok(match from.format()? {
+        Format::Konsul => Restored::Konsul(Box::new(Box::pin(send_whole(from, how, konsuld, context)).await?)),
+        Format::Consul => {
+            let archive = consul::verify(from)?;
+            upload("/v1/snapshot".into(), &from.path(), archive.file_bytes, context).await?.bytes().await?;
+            Restored::Consul(archive)
+        }
+    })
+}
+
+/// Sends an archive that replaces all keys. Adds the names of both datacenters, which a server before 0.5.0 does not return.
+pub(crate) async fn send_whole(
+    archive: &Readable,
+    how: How,
+    konsuld: &Konsuld,
+    context: &Context,
+) -> anyhow::Result<RestoreAnswer> {
+    let mut answer: RestoreAnswer = send(ARCHIVE.into(), archive, how, context).await?;
+    if answer.datacenter.is_empty() {
+        let add_names = async {
+            answer.archive.maker.datacenter = konsuld.inspect(archive)?.maker.datacenter;
+            [answer.datacenter] = context.client.get::<[String; 1]>("/v1/catalog/datacenters").await?;
+            anyhow::Ok(())
+        };
+        if let Err(error) = add_names.await {
+            context.output.warn(&format!("Note: it is unknown whether the archive is of this datacenter: {error:#}"));
+        }
+    }
+    Ok(answer)
+}
+
+pub(crate) async fn send<T: DeserializeOwned>(
+    path: path::Path,
+    archive: &Readable,
+    how: How,
+    context: &Context,
+) -> anyhow::Result<T> {
+    let path = path
+        .flag("dry-run", how.dry_run)
+        .flag("allow-cluster-change", how.allow_cluster_change)
+        .flag("allow-datacenter-change", how.allow_datacenter_change);
+    let file = archive.path();
+    let length = std::fs::metadata(&file).with_context(|| format!("read {}", file.display()))?.len();
+    let answer = upload(path, &file, length, context).await.map_err(refused)?;
+    Ok(answer.json().await?)
+}
+
+/// Sends an archive to the cluster, and shows the progress.
+pub(crate) async fn upload<'a>(
+    path: path::Path,
+    file: &Path,
+    length: u64,
+    context: &'a Context,
+) -> Result<Answer<'a>, ClientError> {
+    let bar = context.output.progress(Some(length));
+    let request = ApiRequest::put(path).file(file.to_owned(), length, bar.clone()).patient(PATIENCE);
+    let answer = context.client.ask(&request).await;
+    bar.finish_and_clear();
+    answer
+}
+
+fn refused(error: ClientError) -> anyhow::Error {
+    match error.status() {
+        Some(400) => Stopped::because(Exit::Damaged, error.to_string()),
+        Some(404) => unmet(format!("{error}; the server needs version 0.5.0 or newer for --only")),
+        Some(409) => unmet(error.to_string()),
+        Some(_) | None => leaderless(error, ""),
+    }
+}

@@ -1,0 +1,319 @@
+//! Saves an archive, and verifies the bytes on disk before it gets its name.
+
+use super::{
+    PATIENCE, SettingsCheck,
+    archive::{
+        age::{Readable, Recipients},
+        consul,
+        daemon::Konsuld,
+        format::Format,
+    },
+    destination::{
+        bucket::KeysRefused,
+        draft::Draft,
+        listing,
+        location::Location,
+        log_retention::{self, OldLog},
+        read_back,
+    },
+    report,
+    scheduled_node::{self, Outcome},
+    verify,
+};
+use crate::{
+    backup_conf::{BackupConf, FILE},
+    checksum::Checksum,
+    client::{Answer, ApiRequest, ClientError},
+    context::Context,
+    exit::{Exit, Stopped, usage},
+    file::Scratch,
+    path,
+};
+use anyhow::Context as _;
+use konsul_api::{
+    archive::{ARCHIVE, ArchiveFacts, BackupKind, BackupReport},
+    number::to_u64,
+    time::millis,
+};
+use serde::Serialize;
+use std::{
+    io::Write as _,
+    path::{Path, PathBuf},
+    time::Instant,
+};
+
+/// The options of `konsulctl snapshot save`, whose help explains them.
+#[derive(Debug, Default)]
+pub(crate) struct Save {
+    pub(crate) file: Option<PathBuf>,
+    pub(crate) to: Option<Location>,
+    pub(crate) scheduled: bool,
+    pub(crate) stale: bool,
+    pub(crate) verify: bool,
+    pub(crate) report: bool,
+    pub(crate) format: Format,
+    pub(crate) recipients: Recipients,
+    /// If present, fail instead of filling the disk of a node. This is what happens to old log there.
+    pub(crate) old_log: Option<OldLog>,
+    /// Whether a rollback saves the state that it is about to replace.
+    pub(crate) is_before_rollback: bool,
+    /// The directory for the test restore, instead of that for temporary files.
+    pub(crate) scratch: Option<PathBuf>,
+    pub(crate) konsuld: Konsuld,
+}
+
+/// The properties of a saved archive.
+#[derive(Debug, Serialize)]
+pub(crate) struct Saved {
+    pub(crate) file: String,
+    /// Whether it was restored on trial.
+    pub(crate) verified: bool,
+    /// The duration of that test.
+    #[serde(skip)]
+    pub(crate) test_ms: u64,
+    /// Whether the archive is encrypted, so that only `age` can read it.
+    pub(crate) encrypted: bool,
+    /// Whether the archive was written to standard output.
+    #[serde(skip)]
+    pub(crate) is_stdout: bool,
+    #[serde(flatten)]
+    pub(crate) archive: ArchiveFacts,
+}
+
+impl Save {
+    /// Returns whether the archive goes to the backup destination, and is neither a single file nor an extra copy.
+    fn is_backup(&self) -> bool {
+        self.to.as_ref().is_some_and(|place| !place.is_extra())
+    }
+
+    /// Saves into a directory or bucket of archives. The archive is restored as a test first.
+    pub(crate) fn to_shelf(place: Location, recipients: Recipients, report: bool, konsuld: Konsuld) -> Self {
+        Self { to: Some(place), verify: true, report, recipients, konsuld, ..Self::default() }
+    }
+}
+
+/// Saves an archive. With `--report`, the node counts a failure.
+pub(crate) async fn archive(
+    save: &Save,
+    check_settings: SettingsCheck,
+    context: &Context,
+) -> anyhow::Result<Outcome<Saved>> {
+    if save.to.is_some() {
+        judge_settings(save, check_settings, context).await;
+    }
+    let done = attempt(save, context).await;
+    if let Err(error) = &done
+        && save.report
+    {
+        report::tell_failure(BackupKind::Saved, save.is_backup().then_some(error), context).await;
+    }
+    done
+}
+
+/// Prints what is wrong with the settings of this host. They stop no backup, but the daily one reports them.
+async fn judge_settings(save: &Save, check_settings: SettingsCheck, context: &Context) {
+    if save.recipients.is_unspecified() && BackupConf::read().is_hidden() {
+        context.output.warn(&format!("Note: this user may not read {FILE}, so the archive is not encrypted"));
+    }
+    let Some(mistakes) = check_settings() else { return };
+    mistakes.iter().for_each(|mistake| context.output.warn(&format!("{FILE}: {mistake}")));
+    if save.scheduled
+        && let Err(error) = report::tell_causes(BackupKind::Settings, &mistakes, context).await
+        && !mistakes.is_empty()
+    {
+        context.output.warn(&format!("these mistakes could not be reported to the node: {error:#}"));
+    }
+}
+
+async fn attempt(save: &Save, context: &Context) -> anyhow::Result<Outcome<Saved>> {
+    let recipients = match &save.to {
+        Some(place) => place.recipients(&save.recipients, context.output)?,
+        None => save.recipients.clone(),
+    };
+    let encrypted = !recipients.is_nobody();
+    let target = save.to.clone().unwrap_or_else(|| Location::Path(save.file.clone().unwrap_or_default()));
+    if save.scheduled {
+        scheduled_node::announce(BackupKind::Saved, &target, &recipients, context).await;
+        if let Some(why) = scheduled_node::other_host(BackupKind::Saved, &target, context).await? {
+            return Ok(Outcome::Skipped(why));
+        }
+    }
+    // A pipe is opened before the server is asked, because its reader waits for an end of the stream even if the request fails.
+    let opened = save.file.as_deref().map(|file| Draft::of_file(file, context.output)).transpose()?;
+    let began = Instant::now();
+    let (answer, facts) = request(save, context).await?;
+    let old_log = save.old_log.or_else(|| save.scheduled.then(OldLog::of_services));
+    if let (Some(old_log), Some(place)) = (old_log, &save.to) {
+        log_retention::make_room(place, facts.bytes, old_log, context.output).await?;
+    }
+    let mut draft = match (opened, &save.to) {
+        (Some(draft), _) => draft,
+        (None, Some(place)) => {
+            let name = listing::name(&facts, encrypted)?;
+            let name = if save.is_before_rollback { listing::before_rollback(&name) } else { name };
+            Draft::of_shelf(place, name, context.output).await?
+        }
+        (None, None) => return Err(usage("specify a FILE, or a destination with --to")),
+    };
+    // No key is needed to test an encrypted archive: a temporary file without a name gets the same bytes as `age`.
+    let mut plain = (encrypted && save.verify).then(Scratch::create).transpose()?;
+    receive(answer, &mut draft, &recipients, plain.as_mut(), &facts, context).await?;
+    let mut verified = None;
+    if save.verify {
+        let readable = match plain {
+            Some(plain) => Readable::scratch("the new archive".to_owned(), plain),
+            None => draft.readable()?,
+        };
+        let proven = verify::on_trial(&readable, save.scratch.as_deref(), &save.konsuld);
+        verified = Some(proven.context("the archive is not valid; nothing was saved")?.took_ms);
+    }
+    let is_stdout = draft.is_stdout();
+    let file = if save.to.is_some() { Box::pin(store(draft, context)).await? } else { draft.finish().await? };
+    let done = |kind, took_ms| BackupReport {
+        kind,
+        index: facts.index,
+        bytes: facts.bytes,
+        took_ms,
+        destination: Some(target.reported(&recipients)),
+        ..BackupReport::default()
+    };
+    let saved = BackupReport { on_shelf: save.is_backup(), ..done(BackupKind::Saved, millis(began.elapsed())) };
+    tell(save, &saved, context).await?;
+    if let Some(took_ms) = verified {
+        tell(save, &done(BackupKind::Verified, took_ms), context).await?;
+    }
+    let test_ms = verified.unwrap_or_default();
+    Ok(Outcome::Done(Saved { file, verified: save.verify, test_ms, encrypted, is_stdout, archive: facts }))
+}
+
+/// Requests an archive. Returns the response, and its description of the archive.
+async fn request<'c>(save: &Save, context: &'c Context) -> anyhow::Result<(Answer<'c>, ArchiveFacts)> {
+    let request = ApiRequest::get(path::Path::new("/v1/cluster/archive").flag("stale", save.stale)).patient(PATIENCE);
+    let answer = context.client.ask(&request).await;
+    let remedy = match save.stale {
+        true => "; without a leader, no token is accepted: run this command with sudo on a host of the cluster",
+        false => "; with --stale, the state of the answering node is saved",
+    };
+    let answer = answer.map_err(|error| leaderless(error, remedy))?;
+    let told = answer
+        .header(ARCHIVE)
+        .context("the response does not describe an archive; is this a Konsul server of the same version?")?;
+    let facts: ArchiveFacts =
+        serde_json::from_str(told).context("the response describes an archive in an unknown form")?;
+    Ok((answer, facts))
+}
+
+/// Stores an archive under its generated name, and reads it back from there.
+async fn store(draft: Draft, context: &Context) -> anyhow::Result<String> {
+    let file = draft.stamped()?.finish().await?;
+    match file.parse::<Location>().map_err(anyhow::Error::msg)?.fetch(context).await {
+        // Keys that may only write are a valid choice. The weekly test needs others.
+        Err(error) if error.is::<KeysRefused>() => {
+            context.output.warn(&format!("Note: the archive was not read back: {error:#}"))
+        }
+        stored => read_back::check_file(&stored?)?,
+    }
+    Ok(file)
+}
+
+/// A saved archive in Consul's format.
+pub(crate) struct ConsulSaved {
+    pub(crate) archive: consul::Archive,
+    pub(crate) is_stdout: bool,
+}
+
+/// Saves the answer of `/v1/snapshot` unchanged.
+pub(crate) async fn container(save: &Save, file: &Path, context: &Context) -> anyhow::Result<ConsulSaved> {
+    let mut draft = Draft::of_file(file, context.output)?;
+    let began = Instant::now();
+    let request = ApiRequest::get(path::Path::new("/v1/snapshot").flag("stale", save.stale)).patient(PATIENCE);
+    let mut answer = context.client.ask(&request).await?;
+    let bar = context.output.progress(answer.length());
+    while let Some(chunk) = answer.chunk().await? {
+        bar.inc(to_u64(chunk.len()));
+        draft.write(&chunk)?;
+    }
+    bar.finish_and_clear();
+    let saved = consul::verify(&draft.readable()?).map_err(|error| {
+        anyhow::anyhow!("the server's response is not a valid archive; nothing was saved: {error:#}")
+    })?;
+    let is_stdout = draft.is_stdout();
+    draft.finish().await?;
+    let (kind, took_ms) = (BackupKind::Saved, millis(began.elapsed()));
+    let (index, bytes) = (saved.index, saved.file_bytes);
+    let destination = Some(Location::Path(file.to_owned()).reported(&save.recipients));
+    tell(save, &BackupReport { kind, index, bytes, took_ms, destination, ..BackupReport::default() }, context).await?;
+    Ok(ConsulSaved { archive: saved, is_stdout })
+}
+
+/// Reports the backup to the cluster. A failed report is an error only with `--report`.
+async fn tell(save: &Save, done: &BackupReport, context: &Context) -> anyhow::Result<()> {
+    if save.report {
+        return report::tell(done, context).await;
+    }
+    // Without a leader, the report would only time out.
+    let told = match scheduled_node::has_leader(context).await {
+        Ok(true) => report::tell(done, context).await,
+        Ok(false) => Err(anyhow::anyhow!("it has no leader")),
+        Err(error) => Err(error),
+    };
+    if let Err(error) = told {
+        context.output.warn(&format!("This backup was not reported to the cluster: {error:#}"));
+    }
+    Ok(())
+}
+
+/// Receives the archive and compares its checksum with the announced one. Reads it back from disk, unless it is encrypted on the way.
+async fn receive(
+    mut answer: Answer<'_>,
+    draft: &mut Draft,
+    recipients: &Recipients,
+    mut copy: Option<&mut Scratch>,
+    facts: &ArchiveFacts,
+    context: &Context,
+) -> anyhow::Result<()> {
+    let bar = context.output.progress(Some(facts.bytes));
+    let mut came = Checksum::default();
+    let mut encrypting = if recipients.is_nobody() { None } else { Some(recipients.encrypt(draft.handle()?)?) };
+    while let Some(chunk) = answer.chunk().await? {
+        bar.inc(to_u64(chunk.len()));
+        came.write_all(&chunk).context("compute the checksum")?;
+        if let Some(copy) = &mut copy {
+            copy.write(&chunk)?;
+        }
+        match &mut encrypting {
+            Some(encrypting) => encrypting.write(&chunk)?,
+            None => draft.write(&chunk)?,
+        }
+    }
+    bar.finish_and_clear();
+    match encrypting {
+        Some(encrypting) => encrypting.finish()?,
+        // The file is read back, so that the checksum covers the bytes on disk.
+        None => came = Checksum::of_file(&draft.readable()?.path())?,
+    }
+    compare(came, facts)
+}
+
+/// Returns a separate exit code if the cluster has no leader, so that a timer can try `--stale`.
+pub(crate) fn leaderless(error: ClientError, remedy: &str) -> anyhow::Error {
+    if error.is_leaderless() {
+        return Stopped::because(Exit::Leaderless, format!("{error}{remedy}"));
+    }
+    error.into()
+}
+
+/// Checks that the bytes are those of the archive that the server made.
+fn compare(came: Checksum, facts: &ArchiveFacts) -> anyhow::Result<()> {
+    let bytes = came.bytes();
+    let sum = came.into_hex();
+    if bytes != facts.bytes || sum != facts.sha256 {
+        let text = format!(
+            "received {bytes} bytes with SHA-256 {sum}, but the server announced {} with {}; nothing was saved, try \
+             again",
+            facts.bytes, facts.sha256
+        );
+        return Err(Stopped::because(Exit::Damaged, text));
+    }
+    Ok(())
+}

@@ -1,0 +1,73 @@
+//! The daemon's program restores an archive on trial.
+
+use super::{
+    archive::{
+        age::{Identity, Readable},
+        daemon::{self, Konsuld},
+        format::Format,
+    },
+    destination::location::Location,
+    report,
+};
+use crate::{context::Context, exit::unmet};
+use anyhow::Context as _;
+use konsul_api::archive::{ArchiveFacts, BackupDestination, BackupKind, BackupReport, VerifyAnswer};
+use std::path::{Path, PathBuf};
+
+/// The options of `konsulctl snapshot verify`, whose help explains them.
+#[derive(Debug, Default)]
+pub(crate) struct Verify {
+    pub(crate) file: Option<Location>,
+    pub(crate) newest: Option<Location>,
+    pub(crate) scratch: Option<PathBuf>,
+    pub(crate) report: bool,
+    pub(crate) identity: Identity,
+    pub(crate) konsuld: Konsuld,
+}
+
+/// Restores the archive on trial. With `--report`, the node counts a failure.
+pub(crate) async fn archive(verify: &Verify, context: &Context) -> anyhow::Result<VerifyAnswer> {
+    let done = attempt(verify, context).await;
+    if done.is_err() && verify.report {
+        report::tell_failure(BackupKind::Verified, None, context).await;
+    }
+    done
+}
+
+async fn attempt(verify: &Verify, context: &Context) -> anyhow::Result<VerifyAnswer> {
+    let file = verify.file.as_ref().context("the command line specifies nothing to verify")?;
+    let stored = file.fetch(context).await?;
+    let is_encrypted = stored.format().is_err();
+    let verified = on_trial(&stored.decrypted(&verify.identity)?, verify.scratch.as_deref(), &verify.konsuld)?;
+    if verify.report {
+        report::tell(&report_of(&verified.archive, verified.took_ms, file, is_encrypted), context).await?;
+    }
+    Ok(verified)
+}
+
+/// Returns the report of a successful test.
+pub(crate) fn report_of(archive: &ArchiveFacts, took_ms: u64, place: &Location, is_encrypted: bool) -> BackupReport {
+    // An encrypted file does not name its recipients.
+    let encryption = if is_encrypted { BackupDestination::UNKNOWN_RECIPIENTS } else { "" }.to_owned();
+    BackupReport {
+        kind: BackupKind::Verified,
+        index: archive.index,
+        bytes: archive.bytes,
+        took_ms,
+        destination: Some(BackupDestination { location: place.reported_name(), encryption }),
+        ..BackupReport::default()
+    }
+}
+
+/// Performs the trial restore.
+pub(crate) fn on_trial(archive: &Readable, scratch: Option<&Path>, konsuld: &Konsuld) -> anyhow::Result<VerifyAnswer> {
+    if archive.format()? == Format::Consul {
+        let text = "it is in Consul's format, which contains no digest; `snapshot inspect` verifies its checksums";
+        return Err(unmet(text));
+    }
+    let mut command = konsuld.archive("verify", archive)?;
+    if let Some(scratch) = scratch {
+        command.arg("--scratch").arg(scratch);
+    }
+    daemon::answer(&mut command)
+}

@@ -1,0 +1,18 @@
+//! The option `--konsuld` of the commands that run the daemon's binary.
+
+use crate::backup::archive::daemon::Konsuld;
+use std::path::PathBuf;
+
+/// Where the daemon's program is.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub(crate) struct KonsuldArgs {
+    /// Path of konsuld, which reads archives and data directories [default: next to konsulctl, else in $PATH]
+    #[arg(long, value_name = "FILE")]
+    konsuld: Option<PathBuf>,
+}
+
+impl KonsuldArgs {
+    pub(super) fn options(&self) -> Konsuld {
+        Konsuld { konsuld: self.konsuld.clone() }
+    }
+}

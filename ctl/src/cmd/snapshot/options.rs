@@ -1,0 +1,145 @@
+//! Options that several subcommands of `konsulctl snapshot` share.
+
+use crate::backup::{
+    archive::age::{Identity, Recipients},
+    destination::{log_retention::Bounds, retention::Keep},
+    point_in_time::Moment,
+    restore::How,
+    time_parser,
+};
+use std::path::PathBuf;
+
+/// The recipients who can decrypt an archive.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub(crate) struct RecipientsArgs {
+    /// Encrypt for this recipient of `age` (age1…); may be repeated [default, except for a single FILE: as in /etc/konsul/backup.conf]
+    #[arg(long = "recipient", value_name = "RECIPIENT")]
+    recipients: Vec<String>,
+    /// Encrypt for the recipients in this file; may be repeated
+    #[arg(long = "recipients-file", value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// Do not encrypt, although /etc/konsul/backup.conf names recipients
+    #[arg(long, conflicts_with_all = ["recipients", "files"])]
+    no_encryption: bool,
+}
+
+impl RecipientsArgs {
+    pub(super) fn options(&self) -> Recipients {
+        Recipients { recipients: self.recipients.clone(), files: self.files.clone(), no_encryption: self.no_encryption }
+    }
+}
+
+/// The key that decrypts an archive.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub(crate) struct IdentityArgs {
+    /// The identity file of `age` that decrypts the archive
+    #[arg(long, value_name = "FILE")]
+    identity: Option<PathBuf>,
+}
+
+impl IdentityArgs {
+    pub(super) fn options(&self) -> Identity {
+        Identity { identity: self.identity.clone() }
+    }
+}
+
+/// How many are kept of each kind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::Args)]
+pub(crate) struct KeepArgs {
+    /// Keep the newest N
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    keep_last: usize,
+    /// Keep the newest of each of the last N days with an archive
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    keep_daily: usize,
+    /// Keep the newest of each of the last N weeks with an archive
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    keep_weekly: usize,
+    /// Keep the newest of each of the last N months with an archive
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    keep_monthly: usize,
+}
+
+impl KeepArgs {
+    pub(super) fn options(&self) -> Keep {
+        Keep {
+            keep_last: self.keep_last,
+            keep_daily: self.keep_daily,
+            keep_weekly: self.keep_weekly,
+            keep_monthly: self.keep_monthly,
+        }
+    }
+}
+
+/// How much of the log stays in a directory. In a bucket, all of it stays that an archive needs.
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub(crate) struct BoundsArgs {
+    /// In a directory, remove log segments that are older
+    #[arg(long, value_name = "DAYS")]
+    keep_days: Option<u64>,
+    /// In a directory, remove the oldest log segments beyond this size
+    #[arg(long, value_name = "MIB")]
+    keep_mib: Option<u64>,
+}
+
+impl BoundsArgs {
+    pub(super) fn options(&self) -> Bounds {
+        Bounds { keep_days: self.keep_days, keep_mib: self.keep_mib }
+    }
+}
+
+/// Which moment.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub(crate) struct MomentArgs {
+    /// The state at this time, from an archive and the log after it: "2026-12-20 14:02", "14:02", "10m ago"
+    #[arg(long, value_name = "TIME", conflicts_with = "to_index", value_parser = time_parser::parse)]
+    to_time: Option<u64>,
+    /// The state after this log entry
+    #[arg(long, value_name = "INDEX", alias = "at-index")]
+    to_index: Option<u64>,
+    /// Id of the cluster, if the destination contains archives of several [default: the cluster of the answering node]
+    #[arg(long, value_name = "ID")]
+    of_cluster: Option<String>,
+    /// The epoch to follow, if the cluster has continued separately on two sides
+    #[arg(long, value_name = "EPOCH")]
+    of_epoch: Option<u32>,
+}
+
+impl MomentArgs {
+    pub(super) fn options(&self) -> Moment {
+        Moment {
+            to_time: self.to_time,
+            to_index: self.to_index,
+            of_cluster: self.of_cluster.clone(),
+            of_epoch: self.of_epoch,
+        }
+    }
+}
+
+/// How careful to be.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(crate) struct HowArgs {
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+    /// Verify everything, print what would be replaced, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Restore it even if the archive belongs to another cluster
+    #[arg(long)]
+    allow_cluster_change: bool,
+    /// Restore its access control even if the datacenter has another name. Policies for the former name stop applying
+    #[arg(long)]
+    allow_datacenter_change: bool,
+}
+
+impl HowArgs {
+    pub(super) fn options(&self) -> How {
+        How {
+            yes: self.yes,
+            dry_run: self.dry_run,
+            allow_cluster_change: self.allow_cluster_change,
+            allow_datacenter_change: self.allow_datacenter_change,
+        }
+    }
+}
