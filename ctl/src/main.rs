@@ -33,6 +33,7 @@ mod load_generator;
 #[cfg(test)]
 #[path = "../../daemon/tests/mangled/mod.rs"]
 mod mangled;
+mod migration;
 mod notification;
 mod output;
 mod path;

@@ -48,7 +48,7 @@ pub(super) async fn look(settings: &Settings, is_agent: bool, context: &Context)
 /// Checks the default token that is in use, by a request without a token. Returns `None` if there is none, or access control is off.
 pub(super) async fn default_token(settings: &Settings, context: &Context) -> Option<Finding> {
     const CHECK: &str = "default token";
-    let file = settings.default_token_file().filter(|_| !crate::cmd::migrate::is_konsul_aside())?;
+    let file = settings.default_token_file().filter(|_| !crate::migration::is_konsul_aside())?;
     let (_, address) = settings.listens().into_iter().find(|(key, _)| *key == "http.listen")?;
     let server = Server::Tcp { host: address.ip().to_string(), port: address.port(), tls: false };
     // An empty token counts as none, and replaces that of this user.

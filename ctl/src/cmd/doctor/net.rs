@@ -1,13 +1,17 @@
 //! Checks for ports that another program uses, for names that do not resolve, and whether the resolver of this host finds services.
 
-use super::finding::{AS_ROOT, Finding, ok, problem, unknown, warning};
-use super::settings::Settings;
-use crate::cmd::migrate;
-use std::collections::BTreeSet;
-use std::fs;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::Path;
-use std::time::Duration;
+use super::{
+    finding::{AS_ROOT, Finding, ok, problem, unknown, warning},
+    settings::Settings,
+};
+use crate::migration;
+use std::{
+    collections::BTreeSet,
+    fs,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::Path,
+    time::Duration,
+};
 
 /// Timeout of a DNS query.
 const RESOLVE: Duration = Duration::from_secs(3);
@@ -25,7 +29,7 @@ const OURS: [&str; 2] = ["konsuld", "systemd"];
 pub(super) fn ports(settings: &Settings, is_agent: bool, is_running: bool) -> Vec<Finding> {
     let listening = listening();
     let used = settings.listens().into_iter().filter(|(key, _)| !is_agent || *key != "peer.listen");
-    let is_aside = migrate::is_konsul_aside();
+    let is_aside = migration::is_konsul_aside();
     let look = |(key, address)| match key {
         // A cluster of one keeps this port closed.
         "peer.listen" => port(key, address, &listening, false),

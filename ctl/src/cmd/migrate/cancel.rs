@@ -1,19 +1,17 @@
 //! `konsulctl migrate cancel`: undoes `prepare` on this host.
 
-use super::{
-    host::{
-        self, Installation,
-        removal::{self, SERVICE},
-        system::{self, systemctl},
-    },
-    record::{self, Step},
-};
 use crate::{
-    client::Client,
     context::Context,
-    exit::{Exit, unmet},
+    exit::Exit,
+    migration::{
+        cancel::{check, leave},
+        host::{
+            Installation,
+            removal::{self, SERVICE},
+            system::{self, systemctl},
+        },
+    },
     prompt,
-    server::ADMIN_SOCKET,
 };
 use anyhow::ensure;
 use serde_json::json;
@@ -65,26 +63,4 @@ pub(super) async fn run(args: &Cancel, context: &Context) -> anyhow::Result<Exit
     output.result(&json!({ "deleted": deleted }), || {
         "The move is cancelled on this host. Backups outside of /var/lib/konsul-backup were not deleted.".to_owned()
     })
-}
-
-async fn check(konsul: &Client) -> anyhow::Result<()> {
-    let step = record::state_if_reachable(konsul).await.unwrap_or_default().step;
-    let has_ports = Installation::path().exists() && !host::is_konsul_aside();
-    if step != Step::Prepared || has_ports || removal::is_consul_stopped()? {
-        return Err(unmet(
-            "the switch has begun or is over; nothing was changed. First run `sudo konsulctl migrate back` on a server",
-        ));
-    }
-    Ok(())
-}
-
-/// Frees the name of this host in the cluster, if that has other hosts.
-async fn leave(konsul: &Client) -> anyhow::Result<()> {
-    ensure!(record::state_if_reachable(konsul).await.is_some(), "the cluster of Konsul does not respond");
-    if record::joined(konsul).await.is_ok_and(|hosts| hosts.len() == 1) {
-        return Ok(());
-    }
-    system::run("konsulctl", &["--server", &format!("unix://{ADMIN_SOCKET}"), "cluster", "leave", "--force"])
-        .await
-        .map(drop)
 }

@@ -1,26 +1,24 @@
 //! `konsulctl migrate finish`: ends the move for good. One conditional write decides that, and each host then finishes by itself.
 
-use super::record::{self, Dependencies, Ending, PROTOCOL_VERSION, Progress, Record, Report, State, Step};
 use crate::{
-    client::Client,
     context::Context,
     exit::{Exit, unmet},
+    migration::{
+        finish::{Responses, request, require_server},
+        record::{self, Dependencies, Ending, PROTOCOL_VERSION, Record, State, Step},
+    },
     prompt,
 };
 use anyhow::ensure;
-use konsul_api::catalog::NodeOverview;
-use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
-use tokio::time::{Instant, sleep};
 
 const LISTING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Servers may have to restart one after the other.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(90);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// `konsulctl migrate finish`.
 #[derive(Debug, clap::Args)]
@@ -44,56 +42,7 @@ pub(crate) struct Finish {
     yes: bool,
 }
 
-/// The responses of the hosts to the current request in the state.
-#[derive(Debug, Default, Serialize)]
-struct Responses {
-    hosts: BTreeMap<String, Dependencies>,
-    /// The other hosts, each with the reason.
-    missing: BTreeMap<String, String>,
-    /// Those of them that run.
-    #[serde(skip)]
-    awaited: BTreeMap<String, Report>,
-}
-
 impl Responses {
-    async fn read(state: &State, konsul: &Client) -> anyhow::Result<Self> {
-        let nodes: Vec<NodeOverview> = konsul.get("/v1/cluster/nodes").await?;
-        let mut all = Self::default();
-        for (name, report) in record::prepared(konsul).await? {
-            // After the restore of a backup, a host may be ahead of the state.
-            let is_current = |(to, _): &(Ending, _)| Some(*to) == state.ending || *to == Ending::Decided;
-            if let Some((_, dependencies)) = report.ending.clone().filter(is_current) {
-                all.hosts.insert(name, dependencies);
-                continue;
-            }
-            let is_silent = nodes.iter().any(|node| node.name == name && node.silent);
-            let why = match &report.progress {
-                _ if report.version < PROTOCOL_VERSION => "has an older Konsul".to_owned(),
-                _ if is_silent => "does not respond".to_owned(),
-                Progress::Failed(why) => format!("failed: {why}"),
-                Progress::Working | Progress::Done => {
-                    "has not reported; see `systemctl status konsul-migrate`".to_owned()
-                }
-            };
-            all.missing.insert(name.clone(), why);
-            all.awaited.extend((!is_silent).then_some((name, report)));
-        }
-        Ok(all)
-    }
-
-    async fn within(timeout: Duration, state: &State, context: &Context) -> anyhow::Result<Self> {
-        let _busy = context.output.busy("waiting for the hosts".to_owned());
-        let end = Instant::now() + timeout;
-        loop {
-            // Konsul may be restarting on this host.
-            let read = Self::read(state, &context.client).await;
-            if read.as_ref().is_ok_and(|all| all.awaited.is_empty()) || Instant::now() >= end {
-                return read;
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-
     /// Returns a paragraph in which equal lines of several hosts appear once.
     fn section(&self, heading: &str, list: impl Fn(&Dependencies) -> &BTreeSet<String>) -> String {
         let mut hosts = BTreeMap::<_, Vec<&str>>::new();
@@ -138,24 +87,6 @@ pub(super) async fn run(args: &Finish, context: &Context) -> anyhow::Result<Exit
     let responses = Responses::within(timeout, &record.state, context).await?;
     context.output.step("done", &responses, || responses.outcome())?;
     Ok(if responses.missing.is_empty() { Exit::Done } else { Exit::Partial })
-}
-
-async fn require_server(konsul: &Client) -> anyhow::Result<()> {
-    match konsul.get::<Value>("/v1/internal/migration/reports").await {
-        Err(error) if error.status() == Some(403) => Err(unmet("this host is an agent; run this on a server")),
-        read => Ok(read.map(drop)?),
-    }
-}
-
-/// Writes the request, unless another command has changed the state since this one has seen it.
-async fn request(record: &mut Record, ending: Ending, konsul: &Client) -> anyhow::Result<()> {
-    let current = Record::read(konsul).await?;
-    let is_unchanged = current.state == record.state;
-    *record = Record { state: State { ending: Some(ending), ..current.state }, ..current };
-    if is_unchanged && record.write(konsul).await? {
-        return Ok(());
-    }
-    Err(unmet("another command has changed the move meanwhile; see `sudo konsulctl migrate status`"))
 }
 
 async fn show_dependencies(record: &mut Record, context: &Context) -> anyhow::Result<()> {

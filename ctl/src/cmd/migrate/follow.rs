@@ -1,15 +1,15 @@
 //! The commands that systemd and the package run on a prepared host.
 
-use super::{
-    cluster::LiveCluster,
-    host::{self, Installation, LiveHost},
-    protocol, record,
-};
 use crate::{
     client::ApiRequest,
     context::Context,
     exit::{Exit, unmet},
     journal,
+    migration::{
+        cluster::LiveCluster,
+        host::{self, Installation, LiveHost},
+        protocol, record,
+    },
 };
 use serde_json::json;
 

@@ -1,28 +1,18 @@
-//! `konsulctl migrate`: replaces Consul in place. daemon/docs/internals/migration.md describes the protocol.
-//!
-//! `prepare` leaves a service on each host, which runs the `protocol`. `switch` and `back` only request an attempt in the cluster's
-//! `record`, and watch it. The protocol acts through the traits of `seam`, which `host`, `cluster` and `copy` implement.
+//! `konsulctl migrate`: replaces Consul in place.
 
 mod cancel;
-mod cluster;
-mod compare;
-mod consul;
-mod copy;
 mod finish;
 mod follow;
-mod host;
-mod loss;
 mod plan;
 mod prepare;
-mod protocol;
-mod record;
 mod request;
-mod seam;
 mod status;
 
-pub(crate) use host::is_konsul_aside;
-
-use crate::{context::Context, exit::Exit};
+use crate::{
+    context::Context,
+    exit::Exit,
+    migration::{host, record},
+};
 
 /// `konsulctl migrate …`.
 #[derive(Debug, clap::Subcommand)]

@@ -1,20 +1,20 @@
 //! `konsulctl migrate plan`: shows what `prepare` finds on this host, and what `switch` finds in Consul's cluster.
 
-use super::{
-    consul::{
-        configuration::{self, Document},
-        finding::{self, Finding, Verdict},
-        objects,
-        process::{self, Process},
-    },
-    host::{self, Setup, validation},
-    loss::LossKind,
-};
 use crate::{
     client::Client,
     context::Context,
     exit::{Exit, is_unmet},
     import::transfer,
+    migration::{
+        consul::{
+            configuration::{self, Document},
+            finding::{self, Finding, Verdict},
+            objects,
+            process::{self, Process},
+        },
+        host::{self, Setup, config::validation},
+        loss::LossKind,
+    },
     output::counted,
     server::{self, Server},
 };

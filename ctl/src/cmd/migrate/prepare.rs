@@ -1,53 +1,31 @@
 //! `konsulctl migrate prepare`: sets up Konsul beside Consul on this host. It can be repeated until the switch.
 
-use super::{
-    cluster::LiveCluster,
-    consul::raft::{self, Raft},
-    copy,
-    host::{
-        self, CONFIG, Installation, LiveHost, PEER, Setup, removal,
-        system::{self, Readers, save, systemctl},
-    },
-    loss::Losses,
-    protocol,
-    record::{self, Record, Step},
-    seam::{SetupEffects, SetupStep, Target},
-};
 use crate::{
     bearer,
-    client::{ApiRequest, Client},
     context::Context,
     exit::{Exit, unmet, usage},
-    file,
-    import::{
-        acl::{DnsTokens, Mirror},
-        transfer::may_hide_entries,
+    migration::{
+        cluster::LiveCluster,
+        host::{
+            self, Installation, LiveHost, Setup,
+            system::{self, Readers, save},
+        },
+        loss::Losses,
+        prepare::{
+            LiveSetup, SEPARATOR, START, check_first, check_same_cluster, create_token, invitation, is_member,
+            join_token, wait_for_takeover,
+        },
+        protocol,
+        record::{self, Record, Step},
+        seam::Target,
     },
-    json::text,
     prompt::read_token,
 };
-use anyhow::Context as _;
 use hyper::header::HeaderValue;
-use konsul_api::{
-    cluster::{ClusterStatus, JoinClusterRequest},
-    join_token::{JoinRole, JoinTokenAnswer, JoinTokenInfo, JoinTokenRequest},
-    token::{Purpose, Token},
-};
+use konsul_api::{join_token::JoinRole, token::Token};
 use serde::Serialize;
-use serde_json::Value;
-use std::{env, fs, net::SocketAddr, path::Path, time::Duration};
-use tokio::{
-    net::TcpStream,
-    time::{Instant, sleep, timeout},
-};
+use std::env;
 
-/// Konsul's indexes begin this far beyond Consul's, which go on rising until the switch.
-const INDEX_LEAD: u64 = 100_000_000;
-const START: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(200);
-const AGENT_IDENTITY: &str = "/var/lib/konsul/agent.json";
-/// Separates the join token for servers from that for agents.
-const SEPARATOR: char = '+';
 /// The service shows Consul the same certificate as this command.
 const TLS_VARIABLES: [&str; 4] = ["CONSUL_CLIENT_CERT", "CONSUL_CLIENT_KEY", "KONSUL_CLIENT_CERT", "KONSUL_CLIENT_KEY"];
 
@@ -134,47 +112,6 @@ async fn invite_late(context: &Context) -> anyhow::Result<Exit> {
     })
 }
 
-async fn wait_for_takeover(konsul: &Client) -> anyhow::Result<()> {
-    let end = Instant::now() + START;
-    while !host::has_substitute(&Installation::load()?) {
-        anyhow::ensure!(
-            Instant::now() < end,
-            "Konsul has not replaced Consul yet; see `journalctl --unit konsul-migrate`"
-        );
-        sleep(LOOK).await;
-    }
-    Record::within(START, konsul).await.map(drop)
-}
-
-/// Fails unless the token belongs to the cluster that this host has already joined.
-async fn check_same_cluster(token: &Token, konsul: &Client) -> anyhow::Result<()> {
-    let is_same = if let Purpose::Agent { pin } = token.purpose() {
-        let identity =
-            file::read_regular(Path::new(AGENT_IDENTITY)).with_context(|| format!("read {AGENT_IDENTITY}"))?;
-        serde_json::from_slice::<Value>(&identity)?["pin"] == serde_json::json!(pin)
-    } else {
-        let known: Vec<JoinTokenInfo> = konsul.json_within(&ApiRequest::get("/v1/cluster/join-token"), START).await?;
-        known.iter().any(|known| known.id == token.id().as_str())
-    };
-    is_same.then_some(()).ok_or_else(|| {
-        unmet(
-            "this host is already prepared, in a cluster that does not know this token; nothing was changed. To join the \
-             other cluster, first run `sudo konsulctl migrate cancel` here. To stay, omit the token",
-        )
-    })
-}
-
-/// Forms or joins the cluster. A node that has just started responds a moment before it accepts that.
-async fn enter_cluster(request: &ApiRequest, konsul: &Client) -> anyhow::Result<()> {
-    let end = Instant::now() + START;
-    loop {
-        match konsul.json::<Value>(request).await {
-            Err(error) if error.to_string().contains("busy: starting") && Instant::now() < end => sleep(LOOK).await,
-            entered => return Ok(entered.map(drop)?),
-        }
-    }
-}
-
 fn in_words(Prepared { host, token, .. }: &Prepared, losses: &Losses, is_late: bool) -> String {
     let state = if is_late { "switched. Konsul serves" } else { "prepared. Consul still serves" };
     let mut text = format!("{host} is {state} its clients.\n");
@@ -190,169 +127,4 @@ fn in_words(Prepared { host, token, .. }: &Prepared, losses: &Losses, is_late: b
         ));
     }
     text + "\nWhen all hosts are prepared, run `sudo konsulctl migrate status` on a server."
-}
-
-/// Returns the part of the token that is for this kind of host.
-fn join_token(given: &str, host: &Installation) -> anyhow::Result<String> {
-    let wrong = || usage("this is not the token that `konsulctl migrate prepare` printed on the first server");
-    let (for_servers, for_agents) = given.trim().split_once(SEPARATOR).ok_or_else(wrong)?;
-    Ok(Token::parse(if host.is_server { for_servers } else { for_agents }).map_err(|_| wrong())?.render())
-}
-
-/// Returns whether an earlier run has brought this host into the cluster. Fails if it belongs to a cluster of other origin.
-async fn is_member(konsul: &Client) -> anyhow::Result<bool> {
-    let is_ours = Installation::path().exists();
-    if is_ours {
-        systemctl(&["start", "--no-block", "konsul.service"]).await?;
-    }
-    let patience = if is_ours { START } else { Duration::ZERO };
-    let status = ApiRequest::get("/v1/cluster/status");
-    let is_used = Path::new(AGENT_IDENTITY).exists()
-        || match konsul.json_within::<ClusterStatus>(&status, patience).await {
-            Ok(status) => !status.cluster_id.is_empty(),
-            Err(error) if is_ours => return Err(error.into()),
-            Err(_stopped) => {
-                let data = system::run("konsuld", &["data", "inspect"]).await.unwrap_or_default();
-                data.parse::<Value>().is_ok_and(|data| !text(&data, "cluster_id").is_empty())
-            }
-        };
-    if is_used && !is_ours {
-        return Err(unmet(
-            "this host already belongs to a cluster of Konsul, and the switch would replace its data; nothing was changed. \
-             To use it for the move, stop Konsul, and move /var/lib/konsul away",
-        ));
-    }
-    Ok(is_used)
-}
-
-/// Checks that this host may form the cluster, or renew its management token.
-async fn check_first(host: &Installation, consul: &Client, forms: bool) -> anyhow::Result<()> {
-    if !host.is_server {
-        return Err(unmet(
-            "this host is a client of Consul; prepare a server first, and give this command the token that it prints",
-        ));
-    }
-    let peers: Vec<SocketAddr> = if forms { consul.get("/v1/status/peers").await? } else { Vec::new() };
-    for peer in peers.iter().map(SocketAddr::ip).filter(|ip| std::net::UdpSocket::bind((*ip, 0)).is_err()) {
-        if timeout(Duration::from_secs(1), TcpStream::connect((peer, PEER))).await.is_ok_and(|it| it.is_ok()) {
-            return Err(unmet(format!(
-                "the server {peer} is already prepared, and this would form a second cluster; nothing was changed. Use \
-                 `sudo konsulctl migrate prepare -` with the token that the command prints there"
-            )));
-        }
-    }
-    if may_hide_entries(consul).await? {
-        return Err(unmet("the move needs a management token of Consul; name a file that has it with --token-file"));
-    }
-    Ok(())
-}
-
-/// The effects of `prepare` on the real host.
-struct LiveSetup<'s> {
-    setup: &'s Setup,
-    context: &'s Context,
-    /// The join token; `None`: this host forms the cluster.
-    join: Option<String>,
-    is_member: bool,
-    /// A client with the management token, if this run begins the move or renews that token.
-    consul: Option<Client>,
-}
-
-impl SetupEffects for LiveSetup<'_> {
-    fn is_installed(&self) -> bool {
-        Installation::load().is_ok_and(|before| before == self.setup.installation)
-            && self.setup.files.iter().all(|file| file.path.exists())
-    }
-
-    async fn take(&mut self, step: SetupStep) -> anyhow::Result<()> {
-        let konsul = &self.context.client;
-        let host = &self.setup.installation;
-        let (config, others): (Vec<_>, Vec<_>) = self.setup.files.iter().partition(|it| it.path == Path::new(CONFIG));
-        let config = config.first().context("the setup has no configuration")?;
-        match step {
-            SetupStep::WriteFiles => {
-                others.iter().try_for_each(|file| save(&file.path, &file.content, file.readers))?;
-                let draft = system::own("konsul.toml");
-                save(&draft, &config.content, Readers::Root)?;
-                let checked =
-                    system::run("konsuld", &["--check-config", "--config", &draft.display().to_string()]).await;
-                checked.map_err(|error| unmet(format!("Konsul refuses the settings of Consul: {error}")))?;
-                system::remove(&draft)
-            }
-            SetupStep::WriteConfiguration => {
-                if let Some(before) = fs::read(CONFIG).ok().filter(|before| *before != config.content) {
-                    removal::keep_configuration(&before)?;
-                }
-                save(&config.path, &config.content, config.readers)
-            }
-            SetupStep::RecordInstallation => {
-                let started = konsul.json_within::<Value>(&ApiRequest::get("/health/live"), START).await;
-                started.context("Konsul does not start; see `journalctl --unit konsul`")?;
-                save(&Installation::path(), serde_json::to_vec_pretty(host)?, Readers::Root)
-            }
-            SetupStep::EnterCluster if self.is_member => Ok(()),
-            SetupStep::EnterCluster => {
-                let request = match self.join.clone() {
-                    Some(token) => {
-                        ApiRequest::post("/v1/cluster/join").json(&JoinClusterRequest { token, via: Vec::new() })?
-                    }
-                    None => ApiRequest::post("/v1/cluster/init"),
-                };
-                enter_cluster(&request.patient(START), konsul).await
-            }
-            SetupStep::Begin => {
-                Record::within(START, konsul).await?;
-                if let Some(consul) = &self.consul {
-                    Box::pin(begin(host, consul, self.context)).await?;
-                }
-                Record::read(konsul).await.map(drop)
-            }
-        }
-    }
-}
-
-/// Gives the cluster Consul's access control, which this host keeps current, and the state of the move.
-async fn begin(host: &Installation, consul: &Client, context: &Context) -> anyhow::Result<()> {
-    let konsul = &context.client;
-    let mut record = Record::after(0, Duration::ZERO, konsul).await?;
-    record.state.accessor = match consul.get::<Value>("/v1/acl/token/self").await {
-        Ok(token) => Some(text(&token, "AccessorID").to_owned()),
-        Err(error) if error.status() == Some(401) => None,
-        Err(error) => return Err(error.into()),
-    };
-    if record.state.accessor.is_some() {
-        Mirror::default().copy_to_konsul(consul, context, &DnsTokens::new()).await?;
-    }
-    record.state.coordinator.clone_from(&host.name);
-    if record.index == 0 {
-        copy::reserve_indexes(Raft::of(consul).await?.last_index + INDEX_LEAD, konsul).await?;
-    }
-    anyhow::ensure!(record.write(konsul).await?, "another command has changed the move meanwhile; repeat this one");
-    Ok(())
-}
-
-/// Creates the token for the other hosts, if there are any. Its part for servers ends when all of them have joined.
-async fn invitation(host: &Installation, konsul: &Client) -> anyhow::Result<Option<String>> {
-    let end = Instant::now() + START;
-    while !record::prepared(konsul).await?.contains_key(&host.name) {
-        anyhow::ensure!(Instant::now() < end, "this host is not in Konsul's catalog; see `journalctl --unit konsul`");
-        sleep(LOOK).await;
-    }
-    let consul = host.consul(Target::Owner, Record::read(konsul).await?.state.token(konsul).await?);
-    let joined = record::joined(konsul).await?;
-    if crate::import::discovery::mirror::members(&consul).await?.is_subset(&joined) {
-        return Ok(None);
-    }
-    let servers = raft::servers(&consul).await?.iter().filter(|server| !joined.contains(&server.node)).count();
-    let create = async |role, uses| create_token(role, uses, konsul).await;
-    let for_servers =
-        if servers > 0 { create(JoinRole::Voter, Some(u32::try_from(servers)?)).await? } else { String::new() };
-    Ok(Some(format!("{for_servers}{SEPARATOR}{}", create(JoinRole::Agent, None).await?)))
-}
-
-async fn create_token(role: JoinRole, uses: Option<u32>, konsul: &Client) -> anyhow::Result<String> {
-    let request = JoinTokenRequest { ttl: Some("24h".to_owned()), uses, role: Some(role), autoscale: None };
-    let answer: JoinTokenAnswer = konsul.json(&ApiRequest::post("/v1/cluster/join-token").json(&request)?).await?;
-    removal::record_join_token(&answer.id)?;
-    Ok(answer.token)
 }

@@ -1,15 +1,15 @@
 //! `konsulctl migrate status`: shows how far each host is, and where the two systems differ.
 
-use super::{
-    host::Installation,
-    loss::Losses,
-    record::{self, PROTOCOL_VERSION, Progress, Record, Report, State, Step},
-    seam::Target,
-};
 use crate::{
     context::Context,
     exit::{Exit, unmet},
     import::discovery::mirror,
+    migration::{
+        host::Installation,
+        loss::Losses,
+        record::{self, PROTOCOL_VERSION, Progress, Record, Report, State, Step},
+        seam::Target,
+    },
     output,
 };
 use konsul_api::catalog::NodeOverview;

@@ -1,0 +1,30 @@
+//! Checks that this host may give up the move, and takes it out of the cluster.
+
+use super::{
+    host::{self, Installation, removal, system},
+    record::{self, Step},
+};
+use crate::{client::Client, exit::unmet, server::ADMIN_SOCKET};
+use anyhow::ensure;
+
+pub(crate) async fn check(konsul: &Client) -> anyhow::Result<()> {
+    let step = record::state_if_reachable(konsul).await.unwrap_or_default().step;
+    let has_ports = Installation::path().exists() && !host::is_konsul_aside();
+    if step != Step::Prepared || has_ports || removal::is_consul_stopped()? {
+        return Err(unmet(
+            "the switch has begun or is over; nothing was changed. First run `sudo konsulctl migrate back` on a server",
+        ));
+    }
+    Ok(())
+}
+
+/// Frees the name of this host in the cluster, if that has other hosts.
+pub(crate) async fn leave(konsul: &Client) -> anyhow::Result<()> {
+    ensure!(record::state_if_reachable(konsul).await.is_some(), "the cluster of Konsul does not respond");
+    if record::joined(konsul).await.is_ok_and(|hosts| hosts.len() == 1) {
+        return Ok(());
+    }
+    system::run("konsulctl", &["--server", &format!("unix://{ADMIN_SOCKET}"), "cluster", "leave", "--force"])
+        .await
+        .map(drop)
+}

@@ -1,0 +1,12 @@
+//! Reads Consul: its process on this host, its configuration, and the objects of its cluster. Changes nothing.
+
+pub(crate) mod configuration;
+pub(super) mod definitions;
+pub(super) mod effects;
+pub(crate) mod finding;
+pub(crate) mod objects;
+pub(crate) mod process;
+pub(crate) mod raft;
+pub(super) mod restart;
+pub(super) mod settings;
+pub(super) mod stored;

@@ -1,0 +1,165 @@
+//! Gives each object of Consul's cluster a verdict.
+
+use super::finding::{
+    Finding,
+    Verdict::{ComesAlong, Differs, NotNeeded, Serves, StaysBehind},
+};
+use crate::{
+    client::{ApiRequest, Client},
+    exit::unmet,
+    import::{
+        acl, discovery,
+        transfer::{Datacenters, Forecast, Item, may_hide_entries},
+    },
+    json::text,
+    migration::loss::LossKind,
+    output::{counted, shortened},
+    server::Server,
+};
+use hyper::StatusCode;
+use konsul_api::number::to_u64;
+use serde_json::Value;
+use std::collections::BTreeSet;
+
+/// The longest key that Konsul stores.
+const KEY_BYTES_MAX: usize = 1024;
+/// The kinds of configuration entries, which have no common list.
+const ENTRY_KINDS: &str = "api-gateway control-plane-request-limit exported-services file-system-certificate http-route \
+                           ingress-gateway inline-certificate jwt-provider mesh proxy-defaults sameness-group \
+                           service-defaults service-resolver service-router service-splitter tcp-route \
+                           terminating-gateway";
+/// The ways in which Consul says that it lacks a feature, besides status 404.
+const ABSENT: [&str; 2] = ["must be enabled", "invalid config entry kind"];
+
+pub(crate) async fn forecast(source: &Client, address: &Server) -> anyhow::Result<Vec<Finding>> {
+    // Reports a server that does not answer, or an unknown token, in the usual words.
+    Datacenters::read(source).await?;
+    if !source.reaches_consul().await {
+        return Err(unmet(format!("{address} is not Consul; name a server or an agent of Consul")));
+    }
+    if may_hide_entries(source).await? {
+        return Err(unmet(
+            "Consul omits what this token may not read, so the plan would be incomplete. Use --token-file with a \
+             management token of Consul",
+        ));
+    }
+    let mut items = of_import(LossKind::Keys, keys(source).await?);
+    for session in source.list::<Value>("/v1/session/list").await? {
+        let what = format!("session {} on {}", named(&session), text(&session, "Node"));
+        items.push(ComesAlong.on(what, "with its id and its locks"));
+    }
+    items.extend(of_import(LossKind::Catalog, discovery::forecast(source).await?));
+    items.extend(of_import(LossKind::Acl, acl::forecast(source).await?));
+    items.extend(unsupported(source).await?);
+    items.extend(differences(source).await?);
+    Ok(items)
+}
+
+fn of_import(kind: LossKind, items: Vec<Forecast>) -> Vec<Finding> {
+    items.into_iter().map(|item| Finding::of_import(kind, item)).collect()
+}
+
+/// Names where this cluster will behave differently without any setting.
+async fn differences(source: &Client) -> anyhow::Result<Vec<Finding>> {
+    let snapshot = "its archive holds only keys; `konsulctl snapshot save` makes a complete backup";
+    let mut found = vec![Differs.on("`consul snapshot save`", snapshot)];
+    let members: Vec<Value> = source.get("/v1/agent/members").await?;
+    if members.len() > 1 {
+        found.push(Differs.on("a failed host", "it stays in the catalog until `konsulctl cluster remove`"));
+    }
+    if source.send(&ApiRequest::get("/v1/acl/token/self")).await?.status != StatusCode::UNAUTHORIZED {
+        let files =
+            "they need no token, so root on a host can register any service; the role konsul-agents limits that";
+        found.push(Differs.on("services in files", files));
+        found.push(Differs.on("metrics", "Konsul's are at /metrics, which needs no token"));
+    } else if members.iter().any(|member| member["Tags"]["role"] == "node") {
+        let effect = "without access control, only servers accept `consul snapshot`, `leave`, `force-leave` and changes \
+                      by `consul operator`; a backup job has to address a server";
+        found.push(Differs.on("administration on clients of Consul", effect));
+    }
+    Ok(found)
+}
+
+/// Returns the name of a session. Its id would let a reader of the plan end it.
+fn named(session: &Value) -> String {
+    match text(session, "Name") {
+        "" => text(session, "ID").chars().take(8).collect(),
+        name => format!("{name:?}"),
+    }
+}
+
+async fn keys(source: &Client) -> anyhow::Result<Vec<Forecast>> {
+    let keys: Vec<String> = source.list("/v1/kv/?keys").await?;
+    let refused: Vec<Forecast> = keys.iter().filter_map(|key| refused_key(key)).collect();
+    let all = Item::comes_along(counted(to_u64(keys.len() - refused.len()), "key"), "with higher indexes");
+    Ok(std::iter::once(all).chain(refused).collect())
+}
+
+/// Returns the verdict on a key that cannot come along.
+pub(crate) fn refused_key(key: &str) -> Option<Forecast> {
+    let why = if key.len() > KEY_BYTES_MAX {
+        format!("its name has more than {KEY_BYTES_MAX} bytes")
+    } else if key.contains(char::REPLACEMENT_CHARACTER) {
+        "its name is not UTF-8, and Consul does not reveal it".to_owned()
+    } else {
+        return None;
+    };
+    Some(Item::stays_behind(format!("key {}", shortened(key)), why))
+}
+
+/// Names the objects of features that Konsul does not have.
+pub(crate) async fn unsupported(source: &Client) -> anyhow::Result<Vec<Finding>> {
+    let mut items = of_import(LossKind::Mesh, discovery::mesh_services(source).await?);
+    for name in Datacenters::read(source).await?.others {
+        items.push(StaysBehind(LossKind::Datacenters).on(format!("datacenter {name}"), "requests to and from it fail"));
+    }
+    for intention in optional("/v1/connect/intentions", source).await? {
+        let what = format!("intention {} => {}", text(&intention, "SourceName"), text(&intention, "DestinationName"));
+        items.push(StaysBehind(LossKind::Mesh).on(what, "Konsul has no service mesh, so nothing enforces it"));
+    }
+    for kind in ENTRY_KINDS.split(' ') {
+        for entry in optional(&format!("/v1/config/{kind}"), source).await? {
+            let what = format!("{kind} {}", text(&entry, "Name"));
+            items.push(if kind == "control-plane-request-limit" {
+                StaysBehind(LossKind::Restrictions).on(what, "Konsul has only http.rate_per_client")
+            } else {
+                Serves(LossKind::Mesh).on(what, "it only configures the proxies of a service mesh")
+            });
+        }
+    }
+    for kind in ["namespace", "partition", "peering"] {
+        for object in optional(&format!("/v1/{kind}s"), source).await? {
+            if kind == "peering" || object["Name"] != "default" {
+                let why = format!("Konsul has no {kind}s; nothing of this one is copied");
+                let loss = if kind == "peering" { LossKind::Datacenters } else { LossKind::Partitions };
+                items.push(StaysBehind(loss).on(format!("{kind} {}", text(&object, "Name")), why));
+            }
+        }
+    }
+    Ok(settled(items))
+}
+
+/// Decides on everything that only serves a feature: it stays behind if the other findings show that the feature is in use.
+pub(crate) fn settled(mut findings: Vec<Finding>) -> Vec<Finding> {
+    let used: BTreeSet<LossKind> = findings.iter().filter_map(Finding::loss).collect();
+    for finding in &mut findings {
+        let Serves(kind) = finding.verdict else { continue };
+        if used.contains(&kind) {
+            finding.verdict = StaysBehind(kind);
+        } else {
+            finding.verdict = NotNeeded;
+            finding.detail.push_str(", and this cluster has none");
+        }
+    }
+    findings
+}
+
+/// Reads a list that only some versions and configurations of Consul have.
+async fn optional(path: &str, source: &Client) -> anyhow::Result<Vec<Value>> {
+    match source.ask_or(&ApiRequest::get(path), StatusCode::NOT_FOUND).await {
+        Ok(answer) if answer.status == StatusCode::NOT_FOUND => Ok(answer.list().await?),
+        Ok(answer) => Ok(answer.json::<Option<_>>().await?.unwrap_or_default()),
+        Err(error) if ABSENT.iter().any(|words| error.to_string().contains(words)) => Ok(Vec::new()),
+        Err(error) => Err(error.into()),
+    }
+}

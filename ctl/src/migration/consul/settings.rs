@@ -1,0 +1,526 @@
+//! Gives each setting of Consul a verdict. Only names are shown, because values may be secrets.
+
+use super::{
+    configuration::{Document, of_tls, values},
+    definitions, effects,
+    finding::{Finding, Verdict},
+};
+use crate::{
+    duration::parse_go,
+    hcl::{Members, Value, scalar},
+    migration::loss::LossKind as Kind,
+};
+use Rule::{Blocks, Idle, Key, Lost, LostIf, Same, Serves, Step};
+use std::{ops::RangeInclusive, time::Duration};
+
+/// The effect of the move on a setting.
+#[derive(Debug, Clone, Copy)]
+enum Rule {
+    /// Its value becomes that of this key of konsul.toml.
+    Same(&'static str, Form),
+    /// These keys of konsul.toml are derived from it.
+    Key(&'static str),
+    /// It comes along in this way.
+    Step(&'static str),
+    /// It is not needed, for this reason.
+    Idle(&'static str),
+    /// Unless it is switched off, it stays behind with this effect.
+    Lost(Kind, &'static str),
+    /// If its value and the other settings meet the condition, it stays behind with this effect. Otherwise, the last rule applies.
+    LostIf(fn(&Value, &[Document]) -> bool, Kind, &'static str, &'static Rule),
+    /// It only serves a feature that the cluster may not use.
+    Serves(Kind, &'static str),
+    /// Each of its blocks is judged by this function.
+    Blocks(fn(&Members) -> Vec<Finding>),
+}
+
+/// The type of a value that is copied.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Form {
+    Domain,
+    Flag,
+    Number,
+    /// A number, of which a negative one means no limit.
+    Limit,
+    /// A duration, of which a very long one means no limit.
+    Age,
+    Bytes,
+    Seconds,
+    Duration,
+    /// A duration, limited to [`SESSION_TTL_MIN`].
+    SessionTtl,
+}
+
+/// The values that `cluster.session_ttl_min` accepts.
+pub(crate) const SESSION_TTL_MIN: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(10);
+
+const NO_EFFECT: &Rule = &Idle("it has no effect");
+const NO_SOCKET: &str = "clients of this socket have to use TCP";
+/// The time after which Consul removes a failed host by default.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(72 * 3600);
+
+/// The names of settings, separated by spaces, and their rule. The name of a block covers all of its members.
+const SETTINGS: &[(&str, Rule)] = &[
+    ("service services", Blocks(definitions::service)),
+    ("check checks", Blocks(definitions::check)),
+    ("watches", Blocks(definitions::watch)),
+    ("datacenter", Key("http.datacenter")),
+    ("domain", Same("dns.domain", Form::Domain)),
+    ("alt_domain", Same("dns.alt_domain", Form::Domain)),
+    ("node_name", Key("node.name")),
+    ("node_meta", Key("node.meta")),
+    ("client_addr", Key("http.listen and dns.listen")),
+    ("ports.http", Key("http.listen")),
+    ("addresses.http", LostIf(is_socket, Kind::Sockets, NO_SOCKET, &Key("http.listen"))),
+    ("ports.https", Key("https.listen")),
+    (
+        "addresses.https",
+        LostIf(
+            |value, all| is_socket(value, all) && effects::has_https(all),
+            Kind::Sockets,
+            NO_SOCKET,
+            &Key("https.listen"),
+        ),
+    ),
+    ("ports.dns addresses.dns", Key("dns.listen")),
+    ("bind_addr", Key("peer.listen")),
+    ("ports.server", Idle("hosts reach the servers of Konsul on port 18300")),
+    ("advertise_addr advertise_addr_ipv4 advertise_addr_ipv6", Key("node.address")),
+    ("enable_script_checks enable_local_script_checks", Key("agent.script_checks")),
+    ("enable_agent_tls_for_checks", Key("agent.check_cert_file")),
+    ("dns_config.node_ttl", Same("dns.node_ttl", Form::Duration)),
+    ("dns_config.service_ttl.*", Same("dns.service_ttl", Form::Duration)),
+    ("dns_config.only_passing", Same("dns.only_passing", Form::Flag)),
+    ("dns_config.max_stale", Same("dns.max_stale", Form::Age)),
+    ("dns_config.allow_stale", Step("Konsul always answers from the state of one server")),
+    ("dns_config.enable_truncate", Same("dns.mark_truncated", Form::Flag)),
+    ("dns_config.udp_answer_limit", Same("dns.udp_answers_max", Form::Number)),
+    ("dns_config.soa.min_ttl", Same("dns.soa_minimum", Form::Seconds)),
+    (
+        "dns_config.soa.expire dns_config.soa.refresh dns_config.soa.retry",
+        Idle("it only concerns zone transfers, which neither system has"),
+    ),
+    ("cert_file tls.defaults.cert_file tls.https.cert_file", Key("https.cert_file")),
+    ("key_file tls.defaults.key_file tls.https.key_file", Key("https.key_file")),
+    (
+        "ca_file ca_path verify_incoming verify_incoming_https tls.defaults.ca_file tls.defaults.ca_path \
+         tls.defaults.verify_incoming tls.https.ca_file tls.https.ca_path tls.https.verify_incoming",
+        Step(
+            "as https.client_ca_file, if clients of HTTPS need certificates; these need X.509 version 3, and neither P-521 nor CA:TRUE",
+        ),
+    ),
+    ("limits.kv_max_value_size", Same("http.value_bytes_max", Form::Bytes)),
+    ("limits.txn_max_req_len", Same("http.txn_bytes_max", Form::Bytes)),
+    ("limits.http_max_conns_per_client", Same("http.connections_per_client_max", Form::Limit)),
+    (
+        "session_ttl_min",
+        LostIf(
+            |value, _| duration(value).is_some_and(|ttl| !SESSION_TTL_MIN.contains(&ttl)),
+            Kind::Sessions,
+            "cluster.session_ttl_min gets the nearest time from 1s to 10s",
+            &Same("cluster.session_ttl_min", Form::SessionTtl),
+        ),
+    ),
+    ("log_level", Key("log.level")),
+    ("acl.tokens.default acl_token", Key("http.default_token_file")),
+    ("acl.tokens.dns", Step("its permissions, as the role dns-as-in-consul")),
+    (
+        "acl.tokens.agent_master acl.tokens.agent_recovery acl_agent_master_token",
+        LostIf(
+            is_token,
+            Kind::RecoveryToken,
+            "Konsul refuses this token; root has the admin socket of each host",
+            NO_EFFECT,
+        ),
+    ),
+    ("server", Step("as the role with which this host joins")),
+    (
+        "non_voting_server read_replica",
+        Lost(Kind::Voters, "this server votes until you run `konsulctl cluster demote`"),
+    ),
+    ("acl.enabled acl_datacenter", Step("as the mode of access control")),
+    (
+        "acl.default_policy acl_default_policy",
+        LostIf(
+            |value, all| value.is("allow") && effects::has_access_control(all),
+            Kind::Acl,
+            "Konsul refuses what no rule allows",
+            &Step("as the mode of access control"),
+        ),
+    ),
+    ("acl.enable_key_list_policy acl_enable_key_list_policy", Step("as a setting of access control")),
+    ("acl.tokens.master acl.tokens.initial_management acl_master_token", Step("as a token")),
+    ("autopilot", Idle("`konsulctl autopilot` has settings of its own")),
+    (
+        "encrypt encrypt_verify_incoming encrypt_verify_outgoing gossip_lan gossip_wan ports.serf_lan ports.serf_wan \
+         serf_lan serf_wan serf_lan_allowed_cidrs serf_wan_allowed_cidrs disable_keyring_file disable_coordinates \
+         protocol reconnect_timeout_wan advertise_reconnect_timeout",
+        Idle("Konsul has no gossip"),
+    ),
+    (
+        "bootstrap bootstrap_expect retry_join start_join retry_interval retry_max rejoin_after_leave \
+         leave_on_terminate skip_leave_on_interrupt server_rejoin_age_max auto_config",
+        Idle("a host joins once, with a token, and stays until it is removed"),
+    ),
+    (
+        "performance raft_protocol raft_snapshot_interval raft_snapshot_threshold raft_trailing_logs raft_boltdb \
+         raft_logstore cache rpc use_streaming_backend check_update_interval \
+         dns_config.use_cache dns_config.cache_max_age dns_config.disable_compression http_config.use_cache \
+         limits.rpc_rate limits.rpc_max_burst limits.rpc_max_conns_per_client limits.rpc_handshake_timeout \
+         limits.rpc_client_timeout limits.https_handshake_timeout raft_prevote_disabled \
+         check_output_max_size",
+        Idle("it tunes the internals of Consul"),
+    ),
+    (
+        "verify_outgoing verify_server_hostname verify_incoming_rpc server_name auto_encrypt tls.internal_rpc \
+         tls.defaults.verify_outgoing tls.defaults.verify_server_hostname tls.https.verify_outgoing \
+         acl.tokens.agent acl.tokens.replication \
+         acl.tokens.config_file_service_registration acl_agent_token acl_replication_token",
+        Idle("nodes of Konsul identify themselves by certificates of their cluster"),
+    ),
+    (
+        "acl.down_policy acl.policy_ttl acl.role_ttl acl.token_ttl acl.enable_token_persistence \
+         acl.enable_token_replication acl_down_policy acl_ttl acl_enforce_version_8 enable_acl_replication",
+        Idle("the cluster distributes changes of permissions itself"),
+    ),
+    ("primary_datacenter retry_interval_wan retry_max_wan", Idle("Konsul has one datacenter")),
+    ("dns_config.recursor_timeout dns_config.recursor_strategy", Idle("it only tunes recursors")),
+    ("ui ui_config.enabled", Key("http.ui")),
+    (
+        "ui_dir ui_config.dir ui_content_path ui_config.content_path",
+        LostIf(
+            |value, all| effects::has_ui(all) && !is_off(value) && !value.is("/ui/"),
+            Kind::Ui,
+            "Konsul serves its own web page, at /ui/",
+            NO_EFFECT,
+        ),
+    ),
+    (
+        "log_file log_rotate_bytes log_rotate_duration log_rotate_max_files log_json enable_syslog syslog_facility",
+        Idle("Konsul logs to the journal"),
+    ),
+    (
+        "data_dir dev node_id disable_host_node_id pid_file enable_debug disable_update_check \
+         disable_anonymous_signature license_path reporting unix_sockets",
+        Idle("it concerns only Consul's own process"),
+    ),
+    (
+        "telemetry.disable_hostname telemetry.disable_compat_1.9 telemetry.metrics_prefix telemetry.prefix_filter \
+         telemetry.filter_default telemetry.dogstatsd_tags telemetry.enable_host_metrics telemetry.retry_failed_connection",
+        Idle("it only shapes Consul's metrics"),
+    ),
+    (
+        "connect config_entries enable_central_service_config ports.grpc ports.grpc_tls addresses.grpc \
+         addresses.grpc_tls tls.grpc ports.sidecar_min_port ports.sidecar_max_port ports.expose_min_port \
+         ports.expose_max_port default_intention_policy xds locality ui_config.metrics_provider \
+         ui_config.metrics_provider_files ui_config.metrics_provider_options_json ui_config.metrics_proxy \
+         ui_config.dashboard_url_templates",
+        Serves(Kind::Mesh, "it only serves the proxies and intentions of a service mesh"),
+    ),
+    (
+        "retry_join_wan start_join_wan advertise_addr_wan advertise_addr_wan_ipv4 advertise_addr_wan_ipv6 \
+         translate_wan_addrs primary_gateways peering",
+        Serves(Kind::Datacenters, "it only serves other datacenters"),
+    ),
+    (
+        "segment segments partition",
+        LostIf(
+            |value, _| !is_off(value) && !value.is("default"),
+            Kind::Partitions,
+            "Konsul has no segments and no partitions",
+            NO_EFFECT,
+        ),
+    ),
+    (
+        "recursor recursors",
+        LostIf(
+            |_, all| effects::recursors(all).contains(&None),
+            Kind::Recursors,
+            "dns.recursors gets only IP addresses; replace names and templates by them",
+            &Key("dns.recursors"),
+        ),
+    ),
+    ("dns_config.a_record_limit", Lost(Kind::DnsRecords, "Konsul limits only answers over UDP without EDNS")),
+    (
+        "telemetry.statsd_address telemetry.statsite_address telemetry.dogstatsd_addr telemetry.circonus_api_token \
+         telemetry.prometheus_retention_time",
+        Lost(
+            Kind::Telemetry,
+            "Konsul has metrics with other names, for Prometheus at /metrics; dashboards and alerts get no data",
+        ),
+    ),
+    (
+        "tls_min_version tls.defaults.tls_min_version tls.https.tls_min_version",
+        LostIf(
+            |value, all| {
+                effects::has_https(all)
+                    && value.as_str() == of_tls(all, "tls_min_version").map(|(version, _)| version)
+                    && !matches!(value.as_str(), Some("" | "tls12" | "TLSv1_2" | "TLS_AUTO"))
+            },
+            Kind::Tls,
+            "HTTPS accepts TLS 1.2 and 1.3",
+            &Idle("no client of HTTPS gets other versions"),
+        ),
+    ),
+    (
+        "tls_cipher_suites tls.defaults.tls_cipher_suites tls.https.tls_cipher_suites",
+        LostIf(
+            |value, all| effects::has_https(all) && !is_off(value),
+            Kind::Tls,
+            "HTTPS offers ECDHE with AES-GCM and ChaCha20, and no other choice",
+            &Idle("no client of HTTPS gets other ciphers"),
+        ),
+    ),
+    ("tls_prefer_server_cipher_suites", Idle("the order of ciphers excludes no client")),
+    (
+        "discovery_max_stale",
+        Lost(Kind::StaleReads, "reads of the catalog and of health need a leader, unless the client adds ?stale"),
+    ),
+    (
+        "reconnect_timeout",
+        LostIf(
+            |value, _| duration(value).is_some_and(|time| !time.is_zero() && time < RECONNECT_TIMEOUT),
+            Kind::FailedHosts,
+            "a failed host stays until `konsulctl cluster remove`",
+            &Idle("it removes failed hosts no sooner than Consul's default"),
+        ),
+    ),
+    ("discard_check_output", Lost(Kind::Checks, "the output of checks is stored and shown")),
+    (
+        "disable_remote_exec",
+        LostIf(
+            |value, _| value.is("false"),
+            Kind::Exec,
+            "`consul exec` reaches no host",
+            &Idle("Konsul has no `consul exec`"),
+        ),
+    ),
+    (
+        "limits.request_limits",
+        LostIf(
+            |value, _| value.objects().into_iter().any(|limits| scalar(limits, "mode") == Some("enforcing")),
+            Kind::Restrictions,
+            "Konsul has only http.rate_per_client",
+            NO_EFFECT,
+        ),
+    ),
+    ("auto_reload_config", Lost(Kind::AutoReload, "a changed file needs `systemctl reload konsul`")),
+    ("http_config.response_headers", Lost(Kind::Headers, "responses lack these headers")),
+    (
+        "http_config.block_endpoints http_config.allow_write_http_from",
+        Lost(Kind::Restrictions, "these requests are accepted unless access control refuses them"),
+    ),
+];
+
+/// Returns the settings whose values are copied, each with its key of konsul.toml.
+pub(crate) fn copied() -> impl Iterator<Item = (&'static str, &'static str, Form)> {
+    SETTINGS.iter().filter_map(|(name, rule)| {
+        let (Same(key, form) | LostIf(.., &Same(key, form))) = *rule else { return None };
+        Some((*name, key, form))
+    })
+}
+
+/// Returns the findings on the configuration of an agent.
+pub(crate) fn forecast(documents: &[Document]) -> Vec<Finding> {
+    let mut found = Vec::new();
+    for Document { origin, settings } in documents {
+        match settings {
+            Ok(settings) => {
+                let own = settings.iter().flat_map(|(name, value)| setting(name, value, documents));
+                found.extend(own.map(|it| Finding { what: format!("{} in {origin}", it.what), ..it }));
+            }
+            Err(error) => {
+                found.push(
+                    Verdict::Unreadable.on(format!("the settings of {origin}"), format!("they are unknown: {error}")),
+                );
+            }
+        }
+    }
+    if documents.iter().all(|document| document.settings.is_ok()) {
+        found.extend(effects::of_agent(documents));
+    }
+    found
+}
+
+fn setting(name: &str, value: &Value, all: &[Document]) -> Vec<Finding> {
+    let name = &name.to_lowercase();
+    match SETTINGS.iter().find(|(names, _)| names.split(' ').any(|known| known == name)) {
+        Some((_, rule)) => judged(*rule, name, value, all),
+        None if name.starts_with("dns_config.service_ttl.") => {
+            let rule = LostIf(is_own_ttl, Kind::DnsRecords, "Konsul has one TTL for all services", NO_EFFECT);
+            judged(rule, name, value, all)
+        }
+        None => members(name, value, all),
+    }
+}
+
+fn judged(rule: Rule, name: &str, value: &Value, all: &[Document]) -> Vec<Finding> {
+    // Consul merges lists and blocks.
+    let is_overridden =
+        || value.as_str().is_some() && values(all, name).last().is_some_and(|(last, _)| !std::ptr::eq(*last, value));
+    vec![match rule {
+        Blocks(_) if value.objects().is_empty() && is_off(value) => Verdict::NotNeeded.on(name, "it is empty"),
+        Blocks(_) if value.objects().is_empty() => {
+            Verdict::StaysBehind(Kind::UnknownSettings).on(name, "it is not a block")
+        }
+        Blocks(judge) => return value.objects().into_iter().flat_map(judge).collect(),
+        Key(key) | Same(key, _) => Verdict::ComesAlong.on(name, format!("as {key}")),
+        Step(how) => Verdict::ComesAlong.on(name, how),
+        Idle(why) => Verdict::NotNeeded.on(name, why),
+        LostIf(applies, .., otherwise) if !applies(value, all) => return judged(*otherwise, name, value, all),
+        Lost(..) | Serves(..) if is_off(value) => Verdict::NotNeeded.on(name, "it is switched off"),
+        Lost(..) | LostIf(..) if is_overridden() => Verdict::NotNeeded.on(name, "a later value overrides it"),
+        Lost(kind, effect) | LostIf(_, kind, effect, _) => Verdict::StaysBehind(kind).on(name, effect),
+        Serves(kind, purpose) => Verdict::Serves(kind).on(name, purpose),
+    }]
+}
+
+/// Judges a setting that has no row: by its members if it is a block with known ones, and otherwise as unknown.
+fn members(name: &str, value: &Value, all: &[Document]) -> Vec<Finding> {
+    let below = format!("{name}.");
+    let is_block = SETTINGS.iter().flat_map(|(names, _)| names.split(' ')).any(|known| known.starts_with(&below));
+    let members: Vec<_> = value.objects().into_iter().flatten().collect();
+    if !is_block || (members.is_empty() && !is_off(value)) {
+        vec![Verdict::StaysBehind(Kind::UnknownSettings).on(name, "Konsul does not know this setting")]
+    } else if members.is_empty() {
+        vec![Verdict::NotNeeded.on(name, "it is empty")]
+    } else {
+        members.into_iter().flat_map(|(member, value)| setting(&format!("{below}{member}"), value, all)).collect()
+    }
+}
+
+fn duration(value: &Value) -> Option<Duration> {
+    value.as_str().and_then(parse_go)
+}
+
+fn is_socket(value: &Value, _: &[Document]) -> bool {
+    value.as_str().is_some_and(|address| address.contains("unix://"))
+}
+
+fn is_token(value: &Value, all: &[Document]) -> bool {
+    !is_off(value) && effects::has_access_control(all)
+}
+
+fn is_own_ttl(value: &Value, all: &[Document]) -> bool {
+    let common = values(all, "dns_config.service_ttl.*").pop().and_then(|(ttl, _)| duration(ttl));
+    duration(value).unwrap_or_default() != common.unwrap_or_default()
+}
+
+fn is_off(value: &Value) -> bool {
+    match value {
+        Value::Text(text) | Value::Word(text) => ["", "false", "null", "-1", "0", "0s"].contains(&text.as_str()),
+        Value::List(values) => values.iter().all(is_off),
+        Value::Object(members) => members.is_empty() || scalar(members, "enabled") == Some("false"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::migration::consul::{configuration::parsed, finding::losses};
+    use std::collections::BTreeSet;
+
+    /// Returns the settings with a sign for their verdicts: `+` comes along, `.` is not needed, `-` stays behind, `?` depends on the cluster.
+    fn verdicts(text: &str) -> String {
+        let signed = |Finding { what, verdict, .. }| match verdict {
+            Verdict::ComesAlong => format!("+{what}"),
+            Verdict::NotNeeded => format!(".{what}"),
+            Verdict::StaysBehind(_) => format!("-{what}"),
+            Verdict::Serves(_) => format!("?{what}"),
+            other => panic!("{other:?}"),
+        };
+        let all = parsed(&[text]);
+        let settings = all[0].settings.as_ref().unwrap().iter();
+        settings.flat_map(|(name, value)| setting(name, value, &all)).map(signed).collect::<Vec<_>>().join(", ")
+    }
+
+    #[test]
+    fn a_setting_is_a_loss_only_if_it_has_an_effect() {
+        let kinds = |files: &[&str]| losses(&forecast(&parsed(files))).kinds().collect::<Vec<_>>();
+        for (harmless, addition, kind) in [
+            (r#"addresses { grpc = "::1" } ports { grpc = 8502 }"#, r#"service { kind = "mesh-gateway" }"#, Kind::Mesh),
+            (r#"acl { default_policy = "allow" }"#, "acl { enabled = true }", Kind::Acl),
+            (r#"acl_default_policy = "allow""#, r#"acl_datacenter = "dc1""#, Kind::Acl),
+            (r#"acl { tokens { agent_recovery = "s" } }"#, "acl { enabled = true }", Kind::RecoveryToken),
+            (
+                r#"tls_min_version = "tls12" cert_file = "c" ports { https = 1 }"#,
+                r#"tls_min_version = "tls13""#,
+                Kind::Tls,
+            ),
+            (r#"tls_min_version = "tls13" cert_file = "c""#, "ports { https = 1 }", Kind::Tls),
+            (
+                r#"tls { defaults { tls_min_version = "TLSv1_3" cert_file = "c" } https { tls_min_version = "TLSv1_2" } } ports { https = 1 }"#,
+                r#"tls { https { tls_min_version = "TLSv1_3" } }"#,
+                Kind::Tls,
+            ),
+            (r#"discovery_max_stale = "0s""#, r#"discovery_max_stale = "5s""#, Kind::StaleReads),
+            (r#"reconnect_timeout = "72h""#, r#"reconnect_timeout = "8h""#, Kind::FailedHosts),
+            ("discard_check_output = true discard_check_output = false", "discard_check_output = true", Kind::Checks),
+            (r#"recursors = ["10.0.0.1", "[::1]:54"]"#, r#"recursors = ["ns.example"]"#, Kind::Recursors),
+            (
+                r#"dns_config { service_ttl { a = "0s" } }"#,
+                r#"dns_config { service_ttl { "*" = "1s" } }"#,
+                Kind::DnsRecords,
+            ),
+            (r#"service { name = "consul" }"#, r#"service { name = "consul" tags = ["a"] }"#, Kind::Catalog),
+            (r#"ui_content_path = "/consul/""#, "ui = true", Kind::Ui),
+        ] {
+            assert_eq!(kinds(&[harmless]), [], "{harmless}");
+            assert_eq!(kinds(&[harmless, addition]), [kind], "{addition}");
+        }
+    }
+
+    #[test]
+    fn each_setting_gets_a_verdict() {
+        for (text, expected) in [
+            (r#"datacenter = "a" encrypt = "k" novel { a = false }"#, "+datacenter, .encrypt, -novel"),
+            (
+                "ports { http = 1 grpc = 2 grpc_tls = -1 new = 3 }",
+                "+ports.http, ?ports.grpc, .ports.grpc_tls, -ports.new",
+            ),
+            (r#"session_ttl_min = "2s" session_ttl_min = "1m""#, "+session_ttl_min, -session_ttl_min"),
+            ("ports {} ports = 1 watches = [] service = 1", ".ports, -ports, .watches, -service"),
+            ("connect { enabled = false } connect { enabled = true }", ".connect, ?connect"),
+            (r#"advertise_addr_wan = "10.0.0.1""#, "?advertise_addr_wan"),
+            (
+                r#"{"acl": [{"default_policy": "deny", "tokens": {"default": "s"}}]}"#,
+                "+acl.default_policy, +acl.tokens.default",
+            ),
+            (
+                r#"acl_datacenter = "a" acl_default_policy = "allow" addresses { http = "unix:///a" }"#,
+                "+acl_datacenter, -acl_default_policy, -addresses.http",
+            ),
+            ("disable_remote_exec = true disable_remote_exec = false", ".disable_remote_exec, -disable_remote_exec"),
+            (
+                r#"dns_config { service_ttl { "*" = "1s" web = "2s" } }"#,
+                "+dns_config.service_ttl.*, -dns_config.service_ttl.web",
+            ),
+            (
+                r#"service { name = "a" connect { sidecar_service {} } checks = [{ ttl = "1s" }, { docker_container_id = "c" }] }"#,
+                "+service a, -connect of service a, +a check of the service a, -a check of the service a",
+            ),
+            (
+                r#"service { name = "p" kind = "mesh-gateway" } check { id = "c" script = "x" }"#,
+                "-service p, +check c, -script of check c",
+            ),
+            (
+                r#"watches = [{ type = "key" key = "a" args = ["b"] }, { type = "event" }]"#,
+                "+watch of key a, -watch of event",
+            ),
+        ] {
+            assert_eq!(verdicts(text), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn each_setting_has_one_row_and_each_key_exists() {
+        let known = include_str!("../../../../daemon/src/config/keys.rs");
+        let mut seen = BTreeSet::new();
+        for (names, rule) in SETTINGS {
+            names.split(' ').for_each(|name| assert!(!name.is_empty() && seen.insert(name), "{name}"));
+            if let Key(keys) | Same(keys, _) | LostIf(.., Key(keys) | Same(keys, _)) = rule {
+                keys.split(" and ").for_each(|key| assert!(known.contains(&format!("(\"{key}\"")), "{key}"));
+            }
+        }
+    }
+}

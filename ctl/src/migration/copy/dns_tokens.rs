@@ -1,0 +1,57 @@
+//! Finds the tokens with which the hosts answer DNS queries. Konsul's DNS gets their permissions, so a host has to prove its claim.
+
+use crate::{
+    client::Client,
+    import::acl::DnsTokens,
+    json::text,
+    migration::record::{Reports, proof_of_token},
+    path::Path,
+};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(crate) async fn dns_tokens(reports: &Reports, consul: &Client) -> anyhow::Result<DnsTokens> {
+    let mut secrets = BTreeMap::new();
+    let named: BTreeSet<&str> = reports.values().filter_map(|report| report.dns_token.as_deref()).collect();
+    // Consul fails for a malformed accessor, with which one host could stop the copy.
+    let existing: Vec<Value> = if named.is_empty() { Vec::new() } else { consul.get("/v1/acl/tokens").await? };
+    for accessor in existing.iter().map(|token| text(token, "AccessorID")).filter(|it| named.contains(it)) {
+        match consul.get::<Value>(Path::below("/v1/acl/token/", accessor)).await {
+            // The token was deleted meanwhile.
+            Err(error) if matches!(error.status(), Some(403 | 404)) => {}
+            token => drop(secrets.insert(accessor, text(&token?, "SecretID").to_owned())),
+        }
+    }
+    Ok(proven(reports, &secrets))
+}
+
+/// A host without a proof counts as one without a token. If its DNS then differs, the comparison reports that.
+fn proven(reports: &Reports, secrets: &BTreeMap<&str, String>) -> DnsTokens {
+    let mut tokens = DnsTokens::new();
+    for (host, report) in reports {
+        let secret = report.dns_token.as_deref().and_then(|accessor| secrets.get(accessor));
+        let is_proven = secret.is_some_and(|secret| report.dns_token_proof == Some(proof_of_token(host, secret)));
+        tokens.insert(host.clone(), report.dns_token.clone().filter(|_| is_proven));
+    }
+    tokens
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::migration::record::Report;
+
+    #[test]
+    fn a_host_can_only_name_a_token_whose_secret_it_has() {
+        let secrets = [("accessor", "secret".to_owned())].into();
+        for (dns_token_proof, expected) in [
+            (Some(proof_of_token("n1", "secret")), Some("accessor")),
+            (Some(proof_of_token("n1", "other")), None),
+            (Some(proof_of_token("n2", "secret")), None),
+            (None, None),
+        ] {
+            let report = Report { dns_token: Some("accessor".to_owned()), dns_token_proof, ..Report::default() };
+            assert_eq!(proven(&[("n1".to_owned(), report)].into(), &secrets)["n1"].as_deref(), expected);
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! Copies keys, sessions and locks.
+
+use crate::{
+    checksum::Checksum,
+    client::{ApiRequest, Client, ClientError},
+    duration,
+    import::transfer::Item,
+    migration::consul::objects::refused_key,
+    output::shortened,
+    path::Path,
+};
+use anyhow::{Context as _, anyhow, ensure};
+use flate2::{Compression, read::GzDecoder, write::GzEncoder};
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use hyper::StatusCode;
+use konsul_api::{
+    kv::{KvEntry, NOTIFICATIONS},
+    number::to_u64,
+    session::{Session, SessionCreated},
+    txn::{KvOp, TxnOp},
+};
+use serde_json::{Value, json};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{Read as _, Write as _},
+    time::Duration,
+};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
+
+/// A request with all keys may take this long. The limit of the attempt is lower.
+const LARGE: Duration = Duration::from_secs(3600);
+const AT_ONCE: usize = 32;
+/// Consul's limits for a transaction. Values grow by a third in JSON.
+const TXN_OPS_MAX: usize = 64;
+const TXN_BYTES_MAX: usize = 256 << 10;
+/// The longest lock delay of both systems.
+const LOCK_DELAY_MAX: Duration = Duration::from_secs(61);
+const RETRY: Duration = Duration::from_millis(250);
+/// The shortest TTL of a session in Consul, which ends it after twice this time.
+const TTL_MIN: &str = "10s";
+
+async fn entries(system: &Client) -> anyhow::Result<Vec<KvEntry>> {
+    let request = ApiRequest::get("/v1/kv/?recurse").patient(LARGE);
+    let answer = system.ask_or(&request, StatusCode::NOT_FOUND).await?.whole()?;
+    let is_empty = answer.status == StatusCode::NOT_FOUND;
+    let bytes = answer.bytes().await?;
+    // On another thread, so that heartbeats continue.
+    spawn_blocking(move || if is_empty { Ok(Vec::new()) } else { Ok(serde_json::from_slice(&bytes)?) }).await?
+}
+
+async fn sessions(system: &Client) -> anyhow::Result<BTreeMap<String, Session>> {
+    let mut sessions = BTreeMap::new();
+    for mut session in system.list::<Value>("/v1/session/list").await? {
+        // Go writes an empty list as null.
+        session.as_object_mut().into_iter().for_each(|members| members.retain(|_, value| !value.is_null()));
+        let session: Session = serde_json::from_value(session)?;
+        sessions.insert(session.id.clone(), session);
+    }
+    Ok(sessions)
+}
+
+async fn each<T>(
+    items: impl IntoIterator<Item = T>,
+    work: impl AsyncFn(T) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    stream::iter(items).map(|item| work(item)).buffer_unordered(AT_ONCE).try_collect().await
+}
+
+fn op(verb: &str, entry: &KvEntry, session: &str) -> TxnOp {
+    let (key, value) = (entry.key.clone(), entry.value.clone());
+    TxnOp { kv: KvOp { verb: verb.to_owned(), key, value, flags: entry.flags, index: 0, session: session.to_owned() } }
+}
+
+/// Returns whether the transaction was applied. Unlike a path, it can name every key.
+async fn txn(ops: &[TxnOp], system: &Client) -> anyhow::Result<bool> {
+    let answer = system.ask_or(&ApiRequest::put("/v1/txn").json(&ops)?, StatusCode::CONFLICT).await?;
+    let is_applied = answer.status.is_success();
+    answer.bytes().await?;
+    Ok(is_applied)
+}
+
+/// Locks a key. A session of an earlier attempt may have expired, and left a lock delay.
+async fn lock(entry: &KvEntry, session: &str, system: &Client) -> anyhow::Result<()> {
+    let end = Instant::now() + LOCK_DELAY_MAX;
+    while !txn(&[op("lock", entry, session)], system).await? {
+        ensure!(Instant::now() < end, "the lock on {} cannot be acquired", shortened(&entry.key));
+        sleep(RETRY).await;
+    }
+    Ok(())
+}
+
+/// Ends the sessions that are not kept. It releases their locks first, which avoids the lock delay.
+async fn end_sessions(is_kept: impl Fn(&str) -> bool, system: &Client) -> anyhow::Result<()> {
+    let ending: BTreeSet<String> = sessions(system).await?.into_keys().filter(|id| !is_kept(id)).collect();
+    if ending.is_empty() {
+        return Ok(());
+    }
+    let entries = entries(system).await?;
+    let held = entries.iter().filter_map(|entry| Some((entry, ending.get(entry.session.as_ref()?)?)));
+    each(held, async |(entry, id)| txn(&[op("unlock", entry, id)], system).await.map(drop)).await?;
+    each(&ending, async |id| {
+        system.json::<bool>(&ApiRequest::put(format!("/v1/session/destroy/{id}"))).await?;
+        Ok(())
+    })
+    .await
+}
+
+/// Ends all sessions of Konsul, which no client uses before the switch.
+pub(super) async fn clear_sessions(konsul: &Client) -> anyhow::Result<()> {
+    end_sessions(|_| false, konsul).await
+}
+
+async fn replace(lines: Vec<u8>, count: usize, beyond: u64, konsul: &Client) -> anyhow::Result<()> {
+    let path = Path::new("/v1/internal/migration/keys").with("count", &count).with("beyond", &beyond);
+    konsul.json::<u64>(&ApiRequest::put(path).bytes(lines).patient(LARGE)).await.context("copy the keys")?;
+    Ok(())
+}
+
+/// Continues the log of a new cluster beyond this index. Everything that it stores later has a higher one than in Consul.
+pub(crate) async fn reserve_indexes(beyond: u64, konsul: &Client) -> anyhow::Result<()> {
+    replace(Vec::new(), 0, beyond, konsul).await
+}
+
+/// Replaces the keys and sessions of Konsul by those of Consul, whose log ends before the index `beyond`. Returns what stays behind.
+pub(super) async fn copy_to_konsul(consul: &Client, konsul: &Client, beyond: u64) -> anyhow::Result<Vec<String>> {
+    clear_sessions(konsul).await?;
+    let mut entries = entries(consul).await?;
+    let sessions = sessions(consul).await?;
+    let losses = entries.iter().filter_map(|entry| refused_key(&entry.key)).filter_map(Item::loss).collect();
+    let encoded = spawn_blocking(move || {
+        entries.retain(|entry| refused_key(&entry.key).is_none());
+        let mut lines = Vec::new();
+        for entry in &entries {
+            serde_json::to_writer(&mut lines, entry)?;
+            lines.push(b'\n');
+        }
+        let count = entries.len();
+        entries.retain(|entry| entry.session.is_some());
+        anyhow::Ok((lines, count, entries))
+    });
+    let (lines, count, held) = encoded.await??;
+    replace(lines, count, beyond, konsul).await?;
+    each(sessions.values(), async |session| {
+        let checks: BTreeSet<&String> = session.node_checks.iter().chain(&session.checks).collect();
+        let body = json!({ "Name": session.name, "Node": session.node, "LockDelay": format!("{}ns", session.lock_delay),
+            "Behavior": session.behavior, "TTL": session.ttl, "NodeChecks": checks, "ServiceChecks": session.service_checks });
+        let request = ApiRequest::put(format!("/v1/internal/migration/session/{}", session.id)).json(&body)?;
+        // Not a loss that could be accepted: without its session, a lock would get a second holder.
+        // The id would let a reader of the message end the session.
+        let text = |error: &ClientError| error.to_string().replace(&session.id, "…");
+        let created = konsul.json::<SessionCreated>(&request).await;
+        created.map(drop).map_err(|error| anyhow!("copy the session {:?} on {}: {}", session.name, session.node, text(&error)))
+    })
+    .await?;
+    // While Consul runs, a session may have ended since the keys were read.
+    let held = held.iter().filter_map(|entry| Some((entry, sessions.get(entry.session.as_ref()?)?)));
+    each(held, async |(entry, session)| lock(entry, &session.id, konsul).await).await?;
+    Ok(losses)
+}
+
+/// Ends the sessions of Consul that Konsul lacks, and renews the others, which their clients cannot do yet.
+pub(super) async fn keep_sessions(konsul: &Client, consul: &Client) -> anyhow::Result<()> {
+    let alive = sessions(konsul).await?;
+    end_sessions(|id| alive.contains_key(id), consul).await?;
+    each(sessions(consul).await?.into_keys(), async |id| {
+        let renewal = ApiRequest::put(format!("/v1/session/renew/{id}"));
+        consul.ask_or(&renewal, StatusCode::NOT_FOUND).await?.bytes().await?;
+        Ok(())
+    })
+    .await
+}
+
+/// Makes the keys of Consul equal to those of Konsul. It compares all, because Consul may have committed a write after it was copied.
+/// Returns the keys that are locked in Konsul, and what stays behind.
+pub(super) async fn copy_to_consul(konsul: &Client, consul: &Client) -> anyhow::Result<(Vec<KvEntry>, Vec<String>)> {
+    let existing = entries(consul).await?.into_iter().map(|entry| (entry.key.clone(), entry));
+    let mut existing: BTreeMap<String, KvEntry> = existing.collect();
+    let (mut held, mut losses, mut ops) = (Vec::new(), Vec::new(), Vec::new());
+    for entry in entries(konsul).await?.into_iter().filter(|entry| entry.key != NOTIFICATIONS) {
+        if !entry.key_bytes.is_empty() {
+            losses.push(format!("key {}: its name is not UTF-8", shortened(&entry.key)));
+            continue;
+        }
+        let before = existing.remove(&entry.key);
+        let holder =
+            before.as_ref().and_then(|it| it.session.as_deref()).filter(|id| entry.session.as_deref() != Some(id));
+        if let Some(holder) = holder {
+            txn(&[op("unlock", &entry, holder)], consul).await?;
+        }
+        if before.is_none_or(|before| before.value != entry.value || before.flags != entry.flags) {
+            ops.push(op("set", &entry, ""));
+        }
+        held.extend(Some(entry).filter(|entry| entry.session.is_some()));
+    }
+    let gone = existing.into_values().filter(|entry| refused_key(&entry.key).is_none());
+    ops.extend(gone.map(|entry| op("delete", &KvEntry { value: Vec::new(), ..entry }, "")));
+    let (mut count, mut bytes) = (0, 0);
+    let size = |op: &TxnOp| op.kv.key.len() + op.kv.value.len();
+    let batches = ops.chunk_by(|last, next| {
+        (count, bytes) = (count + 1, bytes + size(last));
+        let fits = count < TXN_OPS_MAX && bytes + size(next) <= TXN_BYTES_MAX;
+        if !fits {
+            (count, bytes) = (0, 0);
+        }
+        fits
+    });
+    each(batches, async |batch| write(batch, consul).await).await?;
+    Ok((held, losses))
+}
+
+async fn write(batch: &[TxnOp], consul: &Client) -> anyhow::Result<()> {
+    let is_written = match batch {
+        [TxnOp { kv }] if kv.value.len() > TXN_BYTES_MAX => {
+            consul.json(&ApiRequest::put(Path::kv(&kv.key).with("flags", &kv.flags)).bytes(kv.value.clone())).await?
+        }
+        _ => txn(batch, consul).await?,
+    };
+    ensure!(is_written, "Consul refuses a change of {} or of the keys after it", shortened(&batch[0].kv.key));
+    Ok(())
+}
+
+fn has_ttl(session: &Session) -> bool {
+    duration::parse_go(&session.ttl).is_some_and(|ttl| !ttl.is_zero())
+}
+
+/// Names the locks whose holders may not notice their end in Consul, because they never renew their sessions.
+pub(super) async fn unguarded(held: &[KvEntry], konsul: &Client, consul: &Client) -> anyhow::Result<Vec<String>> {
+    let (own, known) = (sessions(konsul).await?, sessions(consul).await?);
+    let is_unguarded = |id: &String| !known.contains_key(id) && own.get(id).is_some_and(|session| !has_ttl(session));
+    let why = "its session ends, and has no TTL; stop its holder first, which may not notice that";
+    let held = held.iter().filter(|entry| entry.session.as_ref().is_some_and(is_unguarded));
+    Ok(held.map(|entry| format!("the lock on {}: {why}", shortened(&entry.key))).collect())
+}
+
+/// Names the sessions that a restart of their agent may end, because its checks begin as critical.
+pub(super) async fn bound_to_checks(system: &Client) -> anyhow::Result<Vec<String>> {
+    let is_bound = |session: &Session| {
+        let of_services = session.service_checks.iter().flatten().map(|check| &check.id);
+        session.node_checks.iter().chain(&session.checks).chain(of_services).any(|id| id != "serfHealth")
+    };
+    let why = "it depends on a check, and may end when Consul restarts";
+    let bound = sessions(system).await?.into_values().filter(is_bound);
+    Ok(bound.map(|session| format!("session {:?} on {}: {why}", session.name, session.node)).collect())
+}
+
+/// Locks these keys in Consul. It cannot create a session with a given id, so a placeholder holds the locks of a session that it lacks.
+/// The placeholder expires when the former holder must have noticed its loss. It has that holder's host and lock delay, because Consul
+/// also ends the sessions of a host that it removes.
+pub(super) async fn hold_in_consul(held: &[KvEntry], konsul: &Client, consul: &Client) -> anyhow::Result<()> {
+    let known = sessions(consul).await?;
+    each(sessions(konsul).await?.into_values(), async |session| {
+        let keys: Vec<&KvEntry> = held.iter().filter(|entry| entry.session.as_ref() == Some(&session.id)).collect();
+        let id = if keys.is_empty() || known.contains_key(&session.id) {
+            session.id
+        } else {
+            let body = json!({ "Name": format!("{} (ended by `konsulctl migrate back`)", session.name), "Node": session.node,
+                "LockDelay": format!("{}ns", session.lock_delay), "Behavior": session.behavior, "Checks": [],
+                "TTL": if has_ttl(&session) { &session.ttl } else { TTL_MIN } });
+            consul.json::<SessionCreated>(&ApiRequest::put("/v1/session/create").json(&body)?).await?.id
+        };
+        each(keys, async |entry| lock(entry, &id, consul).await).await
+    })
+    .await
+}
+
+/// Continues Consul's log after this index, so that blocking queries with an index of Konsul return at the next change. Consul does that
+/// when it restores a snapshot with such an index, so it gets its own state back in this form.
+pub(super) async fn raise_index_of_consul(index: u64, consul: &Client) -> anyhow::Result<()> {
+    let archive = consul.ask(&ApiRequest::get("/v1/snapshot").patient(LARGE)).await?.bytes().await?;
+    let archive = spawn_blocking(move || with_index(&archive, index)).await?.context("read Consul's snapshot")?;
+    consul.ask(&ApiRequest::put("/v1/snapshot").bytes(archive).patient(LARGE)).await?.bytes().await?;
+    Ok(())
+}
+
+fn with_index(archive: &[u8], index: u64) -> anyhow::Result<Vec<u8>> {
+    let mut changed = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
+    let mut sums = String::new();
+    for entry in tar::Archive::new(GzDecoder::new(archive)).entries()? {
+        let mut entry = entry?;
+        let name = entry.path()?.display().to_string();
+        let mut content = Vec::new();
+        entry.read_to_end(&mut content)?;
+        if name == "meta.json" {
+            let mut meta: Value = serde_json::from_slice(&content)?;
+            meta["Index"] = index.into();
+            content = meta.to_string().into_bytes();
+        }
+        // It is the last file.
+        if name == "SHA256SUMS" {
+            content = sums.clone().into_bytes();
+        }
+        let mut sum = Checksum::default();
+        sum.write_all(&content)?;
+        sums.push_str(&format!("{}  {name}\n", sum.into_hex()));
+        let mut header = entry.header().clone();
+        header.set_size(to_u64(content.len()));
+        changed.append_data(&mut header, name, content.as_slice())?;
+    }
+    Ok(changed.into_inner()?.finish()?)
+}

@@ -1,0 +1,145 @@
+//! Copies the cluster of Konsul back to Consul, which runs on its side ports.
+
+use super::{keys, scope::Scope, token};
+use crate::{
+    checksum::Checksum,
+    client::{ApiRequest, Client},
+    context::Context,
+    import::{
+        acl::Mirror as AclMirror,
+        discovery::mirror::{self, Mirror, To},
+        transfer::may_hide_entries,
+    },
+    json::text,
+    migration::{
+        consul::raft::Raft,
+        loss::{LossKind, Losses},
+        record::{Record, Reports},
+        seam::{ClusterCopy, Target},
+    },
+};
+use anyhow::ensure;
+use hyper::header::HeaderValue;
+use konsul_api::{
+    acl::{Mode, ModeAnswer, description_for_way_back},
+    kv::KvEntry,
+};
+use serde_json::{Value, json};
+use std::{io::Write as _, time::Duration};
+
+/// Consul may still be electing, or have lost a client for a moment.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// Konsul writes fewer entries until the attempt is over.
+const INDEX_MARGIN: u64 = 1_000_000;
+
+pub(crate) struct ToConsul<'c> {
+    scope: Scope<'c>,
+    consul: Context,
+    /// The token of `back --token-file`.
+    offered_token: Option<HeaderValue>,
+    access: AclMirror,
+    catalog: Mirror,
+    /// The keys that were locked at the last pass.
+    locked: Vec<KvEntry>,
+}
+
+impl<'c> ToConsul<'c> {
+    pub(crate) fn new(scope: Scope<'c>) -> anyhow::Result<Self> {
+        Ok(Self {
+            consul: Context::new(scope.consul(Target::ConsulAside), scope.konsul.output),
+            offered_token: token::take_offered()?,
+            access: AclMirror::default(),
+            catalog: Mirror::new(To::Consul, &scope.hosts),
+            locked: Vec::new(),
+            scope,
+        })
+    }
+
+    async fn pass(&mut self) -> anyhow::Result<Losses> {
+        let konsul = &self.scope.konsul.client;
+        let consul = &self.consul.client;
+        keys::keep_sessions(konsul, consul).await?;
+        let mut losses = Losses::default();
+        if self.scope.state.accessor.is_some() {
+            losses.add(LossKind::Acl, Box::pin(self.access.copy_to_consul(konsul, &self.consul)).await?);
+        }
+        losses.add(LossKind::Catalog, Box::pin(self.catalog.copy(konsul, consul)).await?);
+        let (locked, refused) = Box::pin(keys::copy_to_consul(konsul, consul)).await?;
+        losses.add(LossKind::Keys, refused);
+        losses.add(LossKind::Sessions, keys::unguarded(&locked, konsul, consul).await?);
+        self.locked = locked;
+        Ok(losses)
+    }
+}
+
+impl ClusterCopy for ToConsul<'_> {
+    async fn check(&mut self, _reports: &Reports) -> anyhow::Result<Losses> {
+        let scope = &self.scope;
+        let konsul = &scope.konsul.client;
+        let consul = &self.consul.client;
+        let anonymous = scope.host.consul(Target::ConsulAside, HeaderValue::from_static("anonymous"));
+        anonymous.json_within::<Value>(&ApiRequest::get("/v1/catalog/services?consistent"), ELECTION_TIMEOUT).await?;
+        if scope.state.accessor.is_some() {
+            token::introduce(&scope.token, self.offered_token.take(), &scope.state, consul).await?;
+        }
+        ensure!(!may_hide_entries(consul).await?, "the token is no management token of Consul; use --token-file");
+        scope.refuse_unprepared(consul, true).await?;
+        keys::keep_sessions(konsul, consul).await?;
+        let mut losses = Losses::of(LossKind::Sessions, keys::bound_to_checks(konsul).await?);
+        if scope.state.accessor.is_some() {
+            Box::pin(create_tokens(scope, consul)).await?;
+        } else if konsul.get::<ModeAnswer>("/v1/acl/mode").await?.mode != Mode::Off {
+            losses.add(
+                LossKind::Acl,
+                ["access control: it is off in Consul, so every client may do everything".to_owned()],
+            );
+        }
+        let index = Record::read(konsul).await?.index;
+        if Raft::of(consul).await?.last_index < index + INDEX_MARGIN / 2 {
+            keys::raise_index_of_consul(index + INDEX_MARGIN, consul).await?;
+        }
+        Ok(losses)
+    }
+
+    async fn first_pass(&mut self) -> anyhow::Result<Losses> {
+        self.catalog = Mirror::new(To::Consul, &(&self.scope.hosts | &mirror::members(&self.consul.client).await?));
+        self.pass().await
+    }
+
+    async fn last_pass(&mut self) -> anyhow::Result<Losses> {
+        self.pass().await
+    }
+
+    async fn conclude(&mut self) -> anyhow::Result<()> {
+        self.scope.refuse_unprepared(&self.consul.client, true).await?;
+        keys::hold_in_consul(&self.locked, &self.scope.konsul.client, &self.consul.client).await
+    }
+}
+
+/// Gives each host a token for its own services, which its agent of Consul keeps using for them. The copy takes it to Consul.
+async fn create_tokens(scope: &Scope<'_>, consul: &Client) -> anyhow::Result<()> {
+    let konsul = &scope.konsul.client;
+    let in_consul = mirror::service_names(&scope.hosts, consul).await?;
+    let in_konsul = mirror::service_names(&scope.hosts, konsul).await?;
+    let policies: Vec<Value> = konsul.get("/v1/acl/policies").await?;
+    let tokens: Vec<Value> = konsul.get("/v1/acl/tokens").await?;
+    for name in &scope.hosts {
+        // Not every name of a host is valid in that of a policy.
+        let mut checksum = Checksum::default();
+        checksum.write_all(name.as_bytes())?;
+        let policy_name = format!("services-of-host-{}", &checksum.into_hex()[..16]);
+        let services = [&in_consul, &in_konsul].into_iter().filter_map(|all| all.get(name)).flatten();
+        let rule = |kind: &str, name: &str| format!("{kind} {} {{ policy = \"write\" }}\n", Value::from(name));
+        let rules: String = services.map(|service| rule("service", service)).chain([rule("node", name)]).collect();
+        let about = description_for_way_back(name);
+        let policy = json!({ "Name": policy_name, "Description": about, "Rules": rules });
+        let known = policies.iter().find(|known| known["Name"] == policy["Name"]);
+        let path = known.map_or_else(|| "/v1/acl/policy".to_owned(), |it| format!("/v1/acl/policy/{}", text(it, "ID")));
+        konsul.json::<Value>(&ApiRequest::put(path).json(&policy)?).await?;
+        if !tokens.iter().any(|token| token["Description"] == *about) {
+            let token = json!({ "Description": about, "Policies": [{ "Name": policy_name }] });
+            konsul.json::<Value>(&ApiRequest::put("/v1/acl/token").json(&token)?).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,80 @@
+//! Requests the end of the move, and collects the responses of the hosts.
+
+use super::record::{self, Dependencies, Ending, PROTOCOL_VERSION, Progress, Record, Report, State};
+use crate::{client::Client, context::Context, exit::unmet};
+use konsul_api::catalog::NodeOverview;
+use serde::Serialize;
+use serde_json::Value;
+use std::{collections::BTreeMap, time::Duration};
+use tokio::time::{Instant, sleep};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The responses of the hosts to the current request in the state.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Responses {
+    pub(crate) hosts: BTreeMap<String, Dependencies>,
+    /// The other hosts, each with the reason.
+    pub(crate) missing: BTreeMap<String, String>,
+    /// Those of them that run.
+    #[serde(skip)]
+    pub(crate) awaited: BTreeMap<String, Report>,
+}
+
+impl Responses {
+    pub(crate) async fn read(state: &State, konsul: &Client) -> anyhow::Result<Self> {
+        let nodes: Vec<NodeOverview> = konsul.get("/v1/cluster/nodes").await?;
+        let mut all = Self::default();
+        for (name, report) in record::prepared(konsul).await? {
+            // After the restore of a backup, a host may be ahead of the state.
+            let is_current = |(to, _): &(Ending, _)| Some(*to) == state.ending || *to == Ending::Decided;
+            if let Some((_, dependencies)) = report.ending.clone().filter(is_current) {
+                all.hosts.insert(name, dependencies);
+                continue;
+            }
+            let is_silent = nodes.iter().any(|node| node.name == name && node.silent);
+            let why = match &report.progress {
+                _ if report.version < PROTOCOL_VERSION => "has an older Konsul".to_owned(),
+                _ if is_silent => "does not respond".to_owned(),
+                Progress::Failed(why) => format!("failed: {why}"),
+                Progress::Working | Progress::Done => {
+                    "has not reported; see `systemctl status konsul-migrate`".to_owned()
+                }
+            };
+            all.missing.insert(name.clone(), why);
+            all.awaited.extend((!is_silent).then_some((name, report)));
+        }
+        Ok(all)
+    }
+
+    pub(crate) async fn within(timeout: Duration, state: &State, context: &Context) -> anyhow::Result<Self> {
+        let _busy = context.output.busy("waiting for the hosts".to_owned());
+        let end = Instant::now() + timeout;
+        loop {
+            // Konsul may be restarting on this host.
+            let read = Self::read(state, &context.client).await;
+            if read.as_ref().is_ok_and(|all| all.awaited.is_empty()) || Instant::now() >= end {
+                return read;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+pub(crate) async fn require_server(konsul: &Client) -> anyhow::Result<()> {
+    match konsul.get::<Value>("/v1/internal/migration/reports").await {
+        Err(error) if error.status() == Some(403) => Err(unmet("this host is an agent; run this on a server")),
+        read => Ok(read.map(drop)?),
+    }
+}
+
+/// Writes the request, unless another command has changed the state since this one has seen it.
+pub(crate) async fn request(record: &mut Record, ending: Ending, konsul: &Client) -> anyhow::Result<()> {
+    let current = Record::read(konsul).await?;
+    let is_unchanged = current.state == record.state;
+    *record = Record { state: State { ending: Some(ending), ..current.state }, ..current };
+    if is_unchanged && record.write(konsul).await? {
+        return Ok(());
+    }
+    Err(unmet("another command has changed the move meanwhile; see `sudo konsulctl migrate status`"))
+}

@@ -1,0 +1,250 @@
+//! Derives Konsul's configuration from Consul's. Each line names its origin.
+
+use crate::{
+    duration,
+    migration::{
+        consul::{
+            configuration::{Document, text, values},
+            effects,
+            settings::{self, Form},
+        },
+        host::ports::{PEER, Port, Protocol},
+    },
+};
+use anyhow::Context as _;
+use konsul_api::time::millis;
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use toml::Value as Toml;
+
+pub(crate) const DEFAULT_TOKEN: &str = "/etc/konsul/default.token";
+const HEAD: &str = "# `konsulctl migrate prepare` wrote this file from the configuration of Consul. konsul.toml(5) describes all keys.\n\
+                    # Until the switch, Konsul listens on other ports: see `systemctl cat konsul`.\n";
+pub(crate) const RUNNING: &str = "the running Consul";
+/// The largest value of `dns.max_stale`. Consul's default, which configurations repeat, is ten years.
+const AGE_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
+const USUAL: &str = "Consul's default";
+
+/// The properties of the running agent that its files do not show reliably.
+pub(crate) struct Facts<'f> {
+    pub(crate) name: &'f str,
+    pub(crate) datacenter: &'f str,
+    pub(crate) ports: &'f [Port],
+    /// For a server: the address on which it listens for other servers, and the one that they connect to.
+    pub(crate) peer: Option<(IpAddr, IpAddr)>,
+}
+
+/// Keys with their values and origins.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Config(BTreeMap<String, (Toml, String)>);
+
+impl Config {
+    pub(crate) fn of(documents: &[Document]) -> anyhow::Result<Self> {
+        let mut config = Self::default();
+        config.set("cluster.form", "init", "`migrate prepare`, which forms or joins the cluster");
+        config.set("http.allowed_hosts", vec!["*"], "Consul, which accepts every host name");
+        config.set("http.ui", effects::has_ui(documents), "Consul's setting for its web page");
+        config.set_dns(documents);
+        for (name, key, form) in settings::copied() {
+            let Some((value, origin)) = text(documents, name) else { continue };
+            let value = converted(value, form).with_context(|| format!("{name} in {origin} is not valid"))?;
+            config.set(key, value, &format!("{name} in {origin}"));
+        }
+        for (name, scope) in [("enable_local_script_checks", "files"), ("enable_script_checks", "all")] {
+            if let Some(("true", origin)) = text(documents, name) {
+                config.set("agent.script_checks", scope, &format!("{name} in {origin}"));
+            }
+        }
+        if let Some((level, origin)) = text(documents, "log_level") {
+            let level = level.to_lowercase().replace("warning", "warn");
+            config.set("log.level", if level == "err" { "error" } else { &level }, &format!("log_level in {origin}"));
+        }
+        config.set_meta(documents);
+        config.set_address(documents);
+        Ok(config)
+    }
+
+    pub(crate) fn set(&mut self, key: &str, value: impl Into<Toml>, origin: &str) {
+        self.0.insert(key.to_owned(), (value.into(), origin.replace(char::is_control, " ")));
+    }
+
+    /// Without a value of its own, an agent of Consul uses the default, but one of Konsul uses the value of its server.
+    fn set_dns(&mut self, documents: &[Document]) {
+        self.set("dns.domain", "consul", USUAL);
+        self.set("dns.reverse", true, USUAL);
+        self.set("dns.mark_truncated", false, USUAL);
+        self.set("dns.only_passing", false, USUAL);
+        self.set("dns.udp_answers_max", 3, USUAL);
+        for key in ["dns.node_ttl", "dns.service_ttl", "dns.soa_minimum", "dns.max_stale"] {
+            self.set(key, "0s", USUAL);
+        }
+        if !effects::is_server(documents) {
+            let domain = text(documents, "domain").map_or("consul", |(domain, _)| domain.trim_matches('.'));
+            self.set("dns.alt_domain", domain, "Consul's default, which is no second domain");
+        }
+        let recursors: Vec<String> = effects::recursors(documents).iter().flatten().map(ToString::to_string).collect();
+        if !recursors.is_empty() {
+            self.set("dns.recursors", recursors, "recursors");
+            self.set("dns.recursor_clients", vec!["0.0.0.0/0", "::/0"], "Consul, which recurses for every client");
+        }
+    }
+
+    pub(crate) fn set_facts(&mut self, facts: &Facts<'_>) {
+        self.set("node.name", facts.name, RUNNING);
+        self.set("http.datacenter", facts.datacenter, RUNNING);
+        for protocol in Protocol::ALL {
+            let own = facts.ports.iter().filter(|port| port.protocol == protocol);
+            let addresses: Vec<String> = own.map(|port| port.address.to_string()).collect();
+            if protocol != Protocol::Https || !addresses.is_empty() {
+                self.set(&format!("{}.listen", protocol.name()), addresses, RUNNING);
+            }
+        }
+        let address = |ip| std::net::SocketAddr::new(ip, PEER).to_string();
+        let origin = "the running Consul, with another port";
+        self.set("peer.listen", address(facts.peer.map_or_else(|| IpAddr::from([0; 4]), |(listen, _)| listen)), origin);
+        if let Some((_, advertised)) = facts.peer {
+            self.set("peer.advertise", address(advertised), origin);
+        }
+    }
+
+    /// Sets the address that Consul advertises. After other templates, the comparison of the switch reports a different address.
+    fn set_address(&mut self, documents: &[Document]) {
+        let named = |name| text(documents, name).filter(|(value, _)| !value.is_empty()).map(|found| (name, found));
+        let Some((name, (value, origin))) = named("advertise_addr").or_else(|| named("bind_addr")) else { return };
+        let ip = value.trim_matches(['[', ']']).parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified());
+        let address = match value.trim_matches(['{', '}', ' ']).split_whitespace().collect::<Vec<_>>()[..] {
+            // The argument is a regular expression.
+            ["GetInterfaceIP", pattern] => Some(pattern.trim_matches(['"', '`']).to_owned())
+                .filter(|name| name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '-')),
+            _ => ip.map(|ip| ip.to_string()),
+        };
+        if let Some(address) = address {
+            self.set("node.address", address, &format!("{name} in {origin}"));
+        }
+    }
+
+    fn set_meta(&mut self, documents: &[Document]) {
+        let mut meta = BTreeMap::new();
+        for (value, _) in values(documents, "node_meta") {
+            let pairs = value.objects().into_iter().flatten();
+            meta.extend(pairs.map(|(name, value)| (name.as_str(), value.as_str().unwrap_or_default())));
+            // The form of the flag.
+            meta.extend(value.as_str().map(|pair| pair.split_once(':').unwrap_or((pair, ""))));
+        }
+        if !meta.is_empty() {
+            let pairs: Vec<String> = meta.iter().map(|(name, value)| format!("{name}={value}")).collect();
+            self.set("node.meta", pairs, "node_meta");
+        }
+    }
+
+    pub(crate) fn text(&self) -> String {
+        let mut text = HEAD.to_owned();
+        let mut current = "";
+        for (key, (value, origin)) in &self.0 {
+            let (section, name) = key.split_once('.').unwrap_or(("", key));
+            if std::mem::replace(&mut current, section) != section {
+                text.push_str(&format!("\n[{section}]\n"));
+            }
+            text.push_str(&format!("{name} = {value} # from {origin}\n"));
+        }
+        text
+    }
+}
+
+fn converted(value: &str, form: Form) -> Option<Toml> {
+    let number = || value.parse::<i64>().ok();
+    Some(match form {
+        Form::Domain => value.trim_matches('.').into(),
+        Form::Flag => value.parse::<bool>().ok()?.into(),
+        Form::Number => number()?.into(),
+        Form::Limit => number()?.max(0).into(),
+        Form::Age if duration::parse_go(value).is_some_and(|age| age > AGE_MAX) => "0s".into(),
+        Form::Age => converted(value, Form::Duration)?,
+        Form::Bytes => format!("{}B", number()?).into(),
+        Form::Seconds => format!("{}s", number()?).into(),
+        Form::SessionTtl => {
+            let (min, max) = settings::SESSION_TTL_MIN.into_inner();
+            format!("{}ms", millis(duration::parse_go(value)?.clamp(min, max))).into()
+        }
+        Form::Duration if value == "0" => "0s".into(),
+        Form::Duration => match millis(duration::parse_go(value)?) {
+            ms if ms % 1000 == 0 => format!("{}s", ms / 1000).into(),
+            ms => format!("{ms}ms").into(),
+        },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{hcl, migration::consul::configuration::parsed};
+
+    #[test]
+    fn the_last_value_of_a_setting_applies_and_names_its_file() {
+        let documents = [
+            (
+                "a.hcl",
+                r#"domain = "a." node_meta { Rack = "1" } dns_config { node_ttl = "1m30s" enable_truncate = true }"#,
+            ),
+            (
+                "b.json",
+                r#"{"Domain": "b.", "dns_config": [{"soa": {"min_ttl": 5}}], "enable_local_script_checks": true}"#,
+            ),
+        ];
+        let documents = documents.map(|(name, text)| Document { origin: name.to_owned(), settings: hcl::parse(text) });
+        let ports = [Port { protocol: Protocol::Http, address: "[::]:80".parse().unwrap() }];
+        let facts = Facts { name: "n1", datacenter: "fra1", ports: &ports, peer: None };
+        let mut config = Config::of(&documents).unwrap();
+        config.set_facts(&facts);
+        let text = config.text();
+        for line in [
+            r#"domain = "b" # from domain in b.json"#,
+            r#"node_ttl = "90s" # from dns_config.node_ttl in a.hcl"#,
+            r#"soa_minimum = "5s" #"#,
+            "mark_truncated = true #",
+            r#"meta = ["Rack=1"] #"#,
+            r#"script_checks = "files" #"#,
+            r#"listen = ["[::]:80"] #"#,
+            "[dns]\nalt_domain = \"b\"",
+        ] {
+            assert!(text.contains(line), "{line}\n{text}");
+        }
+        assert_eq!(text.parse::<toml::Table>().unwrap()["dns"]["listen"], Toml::Array(Vec::new()));
+    }
+
+    #[test]
+    fn konsul_serves_the_clients_that_consul_served() {
+        let mut config = Config::of(&parsed(&[r#"recursors = ["10.0.0.2"]"#, r#"recursors = ["[::2]:54"]"#])).unwrap();
+        let ports = [Port { protocol: Protocol::Https, address: "[::]:443".parse().unwrap() }];
+        config.set_facts(&Facts { name: "n1", datacenter: "dc1", ports: &ports, peer: None });
+        for (key, expected) in [
+            ("dns.recursors", r#"["10.0.0.2:53", "[::2]:54"]"#),
+            ("dns.recursor_clients", r#"["0.0.0.0/0", "::/0"]"#),
+            ("http.allowed_hosts", r#"["*"]"#),
+            ("http.listen", "[]"),
+            ("http.ui", "false"),
+        ] {
+            assert_eq!(config.0[key].0.to_string(), expected);
+        }
+    }
+
+    #[test]
+    fn values_that_mean_no_limit_keep_their_meaning() {
+        assert_eq!(converted("87600h", Form::Age), Some("0s".into()));
+        assert_eq!(converted("1h", Form::Age), Some("3600s".into()));
+        assert_eq!(converted("-1", Form::Limit), Some(0.into()));
+    }
+
+    #[test]
+    fn a_host_keeps_the_address_that_consul_advertises() {
+        for (text, expected) in [
+            (r#"bind_addr = "10.0.0.1" advertise_addr = "10.0.0.2""#, Some("10.0.0.2")),
+            (r#"bind_addr = "{{ GetInterfaceIP \"eth1\" }}""#, Some("eth1")),
+            (r#"bind_addr = "10.0.0.1" advertise_addr = "{{ GetPublicIP }}""#, None),
+            (r#"bind_addr = "[::]""#, None),
+        ] {
+            let mut config = Config::default();
+            config.set_address(&[Document { origin: "a.hcl".to_owned(), settings: hcl::parse(text) }]);
+            assert_eq!(config.0.get("node.address").and_then(|(value, _)| value.as_str()), expected, "{text}");
+        }
+    }
+}

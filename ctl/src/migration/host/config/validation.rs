@@ -1,0 +1,61 @@
+//! Lets konsuld judge the settings and services that are derived from Consul's, before any file of the host changes.
+
+use super::konsul_toml::Config;
+use crate::migration::consul::{
+    configuration::Document,
+    definitions,
+    finding::{Finding, Verdict},
+    settings,
+};
+use anyhow::Context as _;
+use std::{
+    fs::{self, Permissions},
+    io::{self, ErrorKind},
+    os::unix::fs::PermissionsExt as _,
+    process::Command,
+};
+
+const SUBJECT: &str = "the settings and services for Konsul";
+
+/// Returns the part of a setup's findings that needs no running agent.
+pub(crate) async fn of_files(documents: &[Document]) -> anyhow::Result<Vec<Finding>> {
+    let mut findings = settings::forecast(documents);
+    findings.extend(match Config::of(documents) {
+        Ok(config) => refusal(config, documents).await?,
+        Err(error) => Some(Verdict::Stops.on(SUBJECT, error.to_string())),
+    });
+    Ok(findings)
+}
+
+/// Returns a finding unless konsuld accepts this configuration, and the services in these documents.
+pub(crate) async fn refusal(config: Config, documents: &[Document]) -> anyhow::Result<Option<Finding>> {
+    let services = definitions::file(documents);
+    match tokio::task::spawn_blocking(move || mistakes(config, &services)).await? {
+        Err(error) if error.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == ErrorKind::NotFound) => {
+            Ok(Some(Verdict::NotExamined.on(SUBJECT, "konsuld, which checks them, is not installed")))
+        }
+        found => Ok(found?.map(|reasons| Verdict::Stops.on(SUBJECT, format!("konsuld refuses them: {reasons}")))),
+    }
+}
+
+/// Returns the reasons why konsuld refuses this configuration, or a file with these services.
+pub(crate) fn mistakes(mut config: Config, services: &serde_json::Value) -> anyhow::Result<Option<String>> {
+    // Checks may have secrets.
+    let dir = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
+    let dir = dir.map_err(|error| anyhow::anyhow!("create a temporary directory: {error}"))?;
+    let shown = dir.path().display().to_string();
+    for key in ["agent.services_dir", "storage.data_dir"] {
+        config.set(key, shown.as_str(), "this check");
+    }
+    for (name, content) in [("settings", config.text()), ("services.json", services.to_string())] {
+        #[expect(clippy::disallowed_methods, reason = "the file is only checked, and then deleted")]
+        fs::write(dir.path().join(name), content).with_context(|| format!("write {shown}/{name}"))?;
+    }
+    let mut command = Command::new("konsuld");
+    // The service does not get the variables of this process either.
+    command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    command.args(["--check-config", "--config"]).arg(dir.path().join("settings"));
+    let output = command.output().context("run konsuld --check-config")?;
+    let reasons = String::from_utf8_lossy(&output.stderr).replace(&format!("{shown}/"), "");
+    Ok((!output.status.success()).then(|| reasons.split_whitespace().collect::<Vec<_>>().join(" ")))
+}

@@ -1,0 +1,326 @@
+//! Finds what on this host would break without Consul's package, directories and user, and takes over what it can.
+
+use super::{
+    installation::Installation,
+    setup::CONFIG,
+    substitute,
+    system::{self, Readers, entries, systemctl},
+    units,
+};
+use crate::{
+    client::Client,
+    file,
+    json::{elements, text},
+    migration::record::Dependencies,
+};
+use anyhow::{Context as _, ensure};
+use nix::unistd::{Group, User, getgrouplist};
+use serde_json::Value;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ffi::CString,
+    fs::{self, Metadata, Permissions},
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown},
+    path::{Component, Path, PathBuf},
+    process::Command,
+};
+
+/// A copy has its original path below this directory.
+const COPIES: &str = "/etc/konsul/from-consul";
+/// A second name for the ids of Consul's user and group, so that handlers keep their files.
+const WATCH_USER: &str = "konsul-watch";
+/// While this file exists, Konsul may still use the original paths.
+const RESTART_DUE: &str = "paths-changed";
+const UNIT_DIRECTORIES: [&str; 4] =
+    ["/etc/systemd/system", "/usr/local/lib/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
+const JOB_DIRECTORIES: [&str; 5] =
+    ["/etc/cron.d", "/etc/cron.hourly", "/etc/cron.daily", "/etc/cron.weekly", "/var/spool/cron/crontabs"];
+const COMMANDS: &str = "acl catalog event force-leave info join kv leave lock login logout maint members operator reload \
+                        services snapshot validate watch";
+
+fn is_separator(letter: char) -> bool {
+    letter.is_whitespace() || "\"'`\\=,;:<>|&()[]{}".contains(letter)
+}
+
+/// Returns the words of a script, a unit or a configuration, without its comments.
+fn words(text: &str) -> Vec<&str> {
+    let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let code = lines.map(|line| line.split_once(" # ").map_or(line, |(code, _)| code));
+    code.flat_map(|line| line.split(is_separator)).filter(|word| !word.is_empty()).collect()
+}
+
+fn calls_consul(text: &str) -> bool {
+    let is_call = |pair: &[&str]| Path::new(pair[0]).ends_with("consul") && COMMANDS.split(' ').any(|it| it == pair[1]);
+    words(text).windows(2).any(is_call)
+}
+
+/// Returns the text with the paths of the copies in place of these paths.
+fn redirected(text: &str, paths: &BTreeSet<&str>) -> String {
+    let prefix = |piece: &str| if paths.contains(piece.trim_end_matches(is_separator)) { COPIES } else { "" };
+    text.split_inclusive(is_separator).flat_map(|piece| [prefix(piece), piece]).collect()
+}
+
+fn setting<'t>(unit: &'t str, name: &'t str) -> impl Iterator<Item = &'t str> {
+    let pairs = unit.lines().filter_map(|line| line.split_once('='));
+    pairs.filter(move |(key, _)| key.trim() == name).flat_map(|(_, value)| value.split_whitespace())
+}
+
+fn read_text(path: &Path) -> Option<String> {
+    String::from_utf8(file::read_regular(path).ok()?).ok()
+}
+
+fn is_program(path: &Path, about: &Metadata) -> bool {
+    about.mode() & 0o111 != 0
+        || path.extension().is_some_and(|end| ["sh", "py", "pl", "rb"].iter().any(|it| end == *it))
+}
+
+/// Reads a file as this user, who must not gain a file through a link in Consul's directories.
+fn read_as(user: &User, path: &Path) -> Option<Vec<u8>> {
+    let ids = [format!("--reuid={}", user.uid), format!("--regid={}", user.gid)];
+    let done = Command::new("setpriv").args(ids).args(["--init-groups", "timeout", "10", "cat"]).arg(path).output();
+    done.ok().filter(|done| done.status.success()).map(|done| done.stdout)
+}
+
+/// A file that the takeover writes.
+struct NewFile {
+    content: Vec<u8>,
+    uid: u32,
+    gid: u32,
+    mode: u32,
+}
+
+impl NewFile {
+    fn save(&self, path: &Path) -> anyhow::Result<()> {
+        fs::create_dir_all(file::parent(path))?;
+        let mut whole = file::WholeFile::create(path.to_owned())?;
+        whole.write(&self.content)?;
+        let handle = whole.handle()?;
+        fchown(&handle, Some(self.uid), Some(self.gid))?;
+        handle.set_permissions(Permissions::from_mode(self.mode))?;
+        whole.finish()
+    }
+}
+
+/// The dependencies of this host, and the changes that end them.
+pub(super) struct Takeover<'h> {
+    host: &'h Installation,
+    pub(super) found: Dependencies,
+    copies: BTreeMap<PathBuf, NewFile>,
+    /// The files that name the copies afterwards.
+    edits: BTreeMap<PathBuf, NewFile>,
+    watch_user: Option<User>,
+}
+
+impl<'h> Takeover<'h> {
+    pub(super) async fn plan(host: &'h Installation, konsul: &Client) -> anyhow::Result<Self> {
+        let found = Dependencies::default();
+        let mut plan = Self { host, found, copies: BTreeMap::new(), edits: BTreeMap::new(), watch_user: None };
+        let daemon = User::from_name("konsul")?.context("the user konsul does not exist")?;
+        let is_read = |path: &PathBuf| path.extension().is_some_and(|it| it == "json" || it == "hcl" || it == "toml");
+        for path in entries("/etc/konsul/services.d")?.into_iter().filter(is_read).chain([CONFIG.into()]) {
+            plan.add_own_file(&path, &daemon)?;
+        }
+        for unit in &host.watches {
+            plan.add_watch(unit)?;
+        }
+        let rows: Value = konsul.get("/v1/internal/migration/definitions").await?;
+        for row in elements(&rows, "Checks").iter().filter(|row| row["IsInFile"] != true) {
+            plan.add_command(&format!("the check {}", text(&row["Check"], "CheckID")), &row["ChkType"].to_string());
+        }
+        plan.add_units()?;
+        for dir in JOB_DIRECTORIES {
+            for path in entries(dir)?.into_iter().chain(["/etc/crontab".into()]) {
+                plan.add_command(&path.display().to_string(), &read_text(&path).unwrap_or_default());
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Returns whether the removal of Consul would delete this path.
+    fn is_of_consul(&self, path: &Path) -> bool {
+        self.host.service.has_in_directories(path)
+            && path.is_absolute()
+            && !path.starts_with(COPIES)
+            && file::parent(path).exists()
+    }
+
+    /// Names what this text needs of Consul.
+    fn add_uses(&mut self, what: &str, text: &str) {
+        if calls_consul(text) {
+            self.found.remaining.insert(format!("{what} runs `consul`: keep that binary, or use konsulctl"));
+        }
+        for word in words(text) {
+            if self.is_of_consul(Path::new(word)) {
+                self.found.remaining.insert(format!("{what} uses {word}: keep it, or use another path"));
+            }
+        }
+    }
+
+    /// The same, including the scripts that the text names.
+    fn add_command(&mut self, what: &str, text: &str) {
+        self.add_uses(what, text);
+        for word in words(text).into_iter().filter(|word| word.starts_with('/')) {
+            let path = Path::new(word);
+            let script = match self.copies.get(path) {
+                Some(copy) => String::from_utf8(copy.content.clone()).ok(),
+                None => fs::metadata(path).ok().filter(|it| is_program(path, it)).and_then(|_| read_text(path)),
+            };
+            self.add_uses(word, &script.unwrap_or_default());
+        }
+    }
+
+    /// Plans copies of the certificates and programs that a file of Konsul names. Other files may change, so a copy would be wrong.
+    fn add_own_file(&mut self, path: &Path, user: &User) -> anyhow::Result<()> {
+        let Some(text) = read_text(path) else { return Ok(()) };
+        let is_config = path == Path::new(CONFIG);
+        // A watch shows a certificate if Consul has only HTTPS.
+        let identity = self.host.identity.as_ref();
+        let is_identity = |file: &Path| identity.is_some_and(|it| file == it.cert || file == it.key);
+        let mut copied = BTreeSet::new();
+        for word in words(&text) {
+            let source = Path::new(word);
+            let is_plain = self.is_of_consul(source) && source.components().all(|it| it != Component::ParentDir);
+            let is_wanted = |it: &Metadata| {
+                is_plain && it.is_file() && (is_config || is_identity(source) || is_program(source, it))
+            };
+            let Some(about) = fs::metadata(source).ok().filter(is_wanted) else { continue };
+            let Some(content) = read_as(user, source) else { continue };
+            let target = format!("{COPIES}{word}");
+            let gid = user.gid.as_raw();
+            // A file has one group, so a second user of it keeps the original, unless that is public or its own.
+            if let Some(copy) = self.copies.get_mut(Path::new(&target)).filter(|copy| copy.gid != gid) {
+                if about.uid() == user.uid.as_raw() {
+                    copy.uid = about.uid();
+                    copied.insert(word);
+                } else if about.mode() & 0o004 != 0 {
+                    copy.mode |= about.mode() & 0o005;
+                    copied.insert(word);
+                }
+                continue;
+            }
+            self.found.taken_over.insert(format!("{word}: copied to {target}; renew or change it there"));
+            let mode = if is_program(source, &about) { 0o750 } else { 0o640 };
+            self.copies.insert(target.into(), NewFile { content, uid: 0, gid, mode });
+            copied.insert(word);
+        }
+        let edited = redirected(&text, &copied);
+        self.add_command(&path.display().to_string(), &edited);
+        if edited != text {
+            let about = fs::metadata(path).with_context(|| format!("read {}", path.display()))?;
+            let edit = NewFile { content: edited.into(), uid: about.uid(), gid: about.gid(), mode: about.mode() };
+            self.edits.insert(path.to_owned(), edit);
+        }
+        Ok(())
+    }
+
+    fn add_watch(&mut self, unit: &str) -> anyhow::Result<()> {
+        let path = PathBuf::from(format!("/etc/systemd/system/{unit}.d/50-konsul-migrate.conf"));
+        let text = read_text(&path).unwrap_or_default();
+        let Some(uid) = setting(&text, "User").find_map(|id| id.parse::<u32>().ok()) else { return Ok(()) };
+        let Some(user) = User::from_uid(uid.into())? else {
+            self.found
+                .remaining
+                .insert(format!("{unit} runs as the deleted user {uid}: name another in {}", path.display()));
+            return Ok(());
+        };
+        self.add_own_file(&path, &user)?;
+        let instance = unit.trim_start_matches("konsul-watch@").trim_end_matches(".service");
+        self.add_own_file(Path::new(&format!("/etc/konsul/watch-{instance}.conf")), &user)?;
+        if !user.uid.is_root() {
+            let name = &user.name;
+            self.found.taken_over.insert(format!(
+                "{unit} runs as {name}: the new user {WATCH_USER} has the same id. Name it in rules of sudo, and delete \
+                 the old one with `userdel --force {name}`"
+            ));
+            self.watch_user = Some(user);
+        }
+        Ok(())
+    }
+
+    /// Reads the files, because systemd knows only the units that are loaded.
+    fn add_units(&mut self) -> anyhow::Result<()> {
+        let consul = self.host.service.unit.as_str();
+        for dir in UNIT_DIRECTORIES {
+            for path in entries(dir)? {
+                let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+                let unit = name.trim_end_matches(".d");
+                if unit == consul || unit.starts_with("konsul") {
+                    continue;
+                }
+                let files = if unit != name && path.is_dir() { entries(&path)? } else { vec![path] };
+                let text = files.iter().filter_map(|it| read_text(it)).collect::<Vec<_>>().join("\n");
+                let names_consul = |key: &&str| setting(&text, key).any(|other| other == consul);
+                let key = ["Requires", "BindsTo", "Requisite", "Wants", "After"].into_iter().find(names_consul);
+                let line = |key| format!("{key}={consul} of {unit}: that name stays, and waits for Konsul");
+                self.found.taken_over.extend(key.map(line));
+                if key.is_some() || dir.starts_with("/etc") {
+                    self.add_command(unit, &text);
+                }
+                if setting(&text, "User").any(|user| user == "consul") {
+                    self.found.remaining.insert(format!("{unit} runs as consul: keep that user, or name another"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn apply(&self) -> anyhow::Result<()> {
+        if let Some(user) = &self.watch_user {
+            add_watch_user(user).await?;
+        }
+        let restart_due = system::own(RESTART_DUE);
+        if !self.edits.is_empty() {
+            system::save(&restart_due, "", Readers::Root)?;
+        }
+        for (path, new) in self.copies.iter().chain(&self.edits) {
+            new.save(path).with_context(|| format!("write {}", path.display()))?;
+        }
+        substitute::make_permanent(self.host).await?;
+        if restart_due.exists() {
+            // Konsul would not start again with a mistake in its configuration.
+            system::run("konsuld", &["--print-config"]).await?;
+            ensure!(units::may_restart_konsul().await, "Konsul has to restart, and the cluster cannot spare it yet");
+            let watches = self.host.watches.iter().map(String::as_str);
+            systemctl(&["try-restart", "konsul.service"].into_iter().chain(watches).collect::<Vec<_>>()).await?;
+        }
+        system::remove(&restart_due)
+    }
+}
+
+async fn add_watch_user(like: &User) -> anyhow::Result<()> {
+    let gid = format!("--gid={}", like.gid);
+    if Group::from_name(WATCH_USER)?.is_none() {
+        system::run("groupadd", &["--system", "--non-unique", &gid, WATCH_USER]).await?;
+    }
+    if User::from_name(WATCH_USER)?.is_none() {
+        let groups = getgrouplist(&CString::new(like.name.as_str())?, like.gid)?;
+        let groups: Vec<String> = groups.iter().filter(|it| **it != like.gid).map(ToString::to_string).collect();
+        let ids = [&format!("--uid={}", like.uid), &gid, "--groups", &groups.join(","), WATCH_USER];
+        let options = ["--system", "--non-unique", "--no-create-home", "--home-dir=/", "--shell=/usr/sbin/nologin"];
+        system::run("useradd", &[options, ids].concat()).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_paths_are_redirected_and_only_once() {
+        let paths = BTreeSet::from(["/c/a"]);
+        let once = redirected(r#"["/c/a", "sh \"/c/a\"; /c/a.old /x/c/a"]"#, &paths);
+        assert_eq!(once, format!(r#"["{COPIES}/c/a", "sh \"{COPIES}/c/a\"; /c/a.old /x/c/a"]"#));
+        assert_eq!(redirected(&once, &paths), once);
+    }
+
+    #[test]
+    fn a_call_of_consul_differs_from_its_name() {
+        for text in ["a=$(consul kv get b)", "[\n\"/usr/bin/consul\",\n\"members\"]"] {
+            assert!(calls_consul(text), "{text}");
+        }
+        for text in ["# consul reload", "a = 1 # from consul kv", "dig web.service.consul info", "chown consul /a"] {
+            assert!(!calls_consul(text), "{text}");
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! What `prepare` has learned about Consul on this host. It is stored, because Consul does not run after the switch.
+
+use super::{config::konsul_toml::DEFAULT_TOKEN, ports::Port, system};
+use crate::{
+    client::Client,
+    exit::unmet,
+    file,
+    migration::{
+        consul::{
+            configuration::{self, Document},
+            process,
+        },
+        loss::Losses,
+        record::{PROTOCOL_VERSION, Report, proof_of_token},
+        seam::Target,
+    },
+    server::{ADMIN_SOCKET, Server},
+    tls::{self, Identity},
+};
+use anyhow::Context as _;
+use hyper::header::HeaderValue;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The service of Consul.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Service {
+    pub(super) unit: String,
+    pub(super) is_enabled: bool,
+    pub(super) binary: String,
+    /// The words after `agent`.
+    pub(super) arguments: Vec<String>,
+    pub(super) working_dir: PathBuf,
+    pub(super) data_dir: PathBuf,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Installation {
+    pub(crate) name: String,
+    pub(crate) is_server: bool,
+    pub(super) service: Service,
+    /// The addresses for clients that Konsul takes over.
+    pub(super) ports: Vec<Port>,
+    /// The address at which this program reaches Consul.
+    pub(super) api: Port,
+    /// The certificate that this program shows there, if it is asked for one.
+    pub(super) identity: Option<Identity>,
+    /// The units that replace Consul's watches.
+    pub(super) watches: Vec<String>,
+    /// The accessor of the token with which the agent answers DNS queries.
+    pub(super) dns_token: Option<String>,
+    /// The settings that stay behind.
+    #[serde(flatten)]
+    pub(crate) losses: Losses,
+    /// The checksum of the files that were derived from Consul's configuration.
+    pub(super) checksum: String,
+}
+
+/// Returns a client for the admin socket of Konsul, which is the same before and after the switch.
+pub(crate) fn konsul() -> Client {
+    Client::new(vec![Server::Unix(ADMIN_SOCKET.into())], TIMEOUT)
+}
+
+/// Returns a client that sends this token, and not that of the environment.
+pub(super) fn client(port: Port, target: Target, token: HeaderValue) -> Client {
+    Client::new(vec![port.server(target)], TIMEOUT).by(Some(token))
+}
+
+/// Returns a client that only talks to the agent in this unit. While Consul is down, any user can open its port to collect tokens.
+pub(super) fn guarded_client(unit: String, port: Port, target: Target, token: HeaderValue) -> Client {
+    client(port, target, token).guarded(Arc::new(move || match process::listens(&unit, port.at(target)) {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(format!("{unit} does not listen there")),
+        Err(error) => Err(format!("{error:#}")),
+    }))
+}
+
+impl Service {
+    /// Returns whether this path is in a directory that is removed with Consul.
+    pub(super) fn has_in_directories(&self, path: &Path) -> bool {
+        path.starts_with(&self.data_dir)
+            || configuration::dirs(&self.arguments).iter().any(|dir| path.starts_with(self.working_dir.join(dir)))
+            || file::parent(path).iter().any(|name| name == "consul" || name == "consul.d")
+    }
+
+    pub(super) fn configuration(&self) -> Vec<Document> {
+        configuration::of_agent(&self.arguments, Path::new("/"), &self.working_dir)
+    }
+}
+
+impl Installation {
+    pub(crate) fn path() -> PathBuf {
+        system::own("installation.json")
+    }
+
+    pub(crate) fn load() -> anyhow::Result<Self> {
+        let path = Self::path();
+        match fs::read(&path) {
+            Ok(bytes) => {
+                let host: Self = serde_json::from_slice(&bytes).with_context(|| format!("read {}", path.display()))?;
+                tls::only_to_own_host(host.identity.clone());
+                Ok(host)
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Err(unmet("this host is not prepared; run `sudo konsulctl migrate prepare` here first"))
+            }
+            Err(error) => Err(unmet(format!("read {}: {error}; use sudo", path.display()))),
+        }
+    }
+
+    /// Returns the secret of the token with which the agent answers DNS queries.
+    pub(super) fn dns_secret(&self) -> Option<String> {
+        self.dns_token.as_ref()?;
+        match configuration::text(&self.service.configuration(), "acl.tokens.dns") {
+            Some((secret, _)) if !secret.is_empty() => Some(secret.to_owned()),
+            Some(_) | None => Some(fs::read_to_string(DEFAULT_TOKEN).ok()?.trim().to_owned()),
+        }
+    }
+
+    /// Returns the part of this host's report that does not depend on the step.
+    pub(crate) fn report(&self) -> Report {
+        Report {
+            version: PROTOCOL_VERSION,
+            is_server: self.is_server,
+            dns_token: self.dns_token.clone(),
+            dns_token_proof: self.dns_secret().map(|secret| proof_of_token(&self.name, &secret)),
+            ..Report::default()
+        }
+    }
+
+    /// Returns a client for Consul, which has its own ports or runs aside.
+    pub(crate) fn consul(&self, target: Target, token: HeaderValue) -> Client {
+        guarded_client(self.service.unit.clone(), self.api, target, token)
+    }
+
+    /// Returns whether Consul has started on this host. It knows a leader before its access control works.
+    pub(crate) async fn has_started(&self, target: Target) -> bool {
+        let consul = self.consul(target, HeaderValue::from_static(""));
+        let consul = consul.with(consul.servers().to_vec(), Duration::from_secs(1));
+        let has_leader = consul.get::<String>("/v1/status/leader").await.is_ok_and(|leader| !leader.is_empty());
+        let knows_tokens = async {
+            let own = consul.get::<Value>("/v1/acl/token/self").await;
+            own.err().is_none_or(|error| matches!(error.status(), Some(401 | 403)))
+        };
+        has_leader && knows_tokens.await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::ports::Protocol, *};
+
+    #[tokio::test]
+    async fn another_process_at_the_port_of_consul_gets_no_connection() {
+        let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        other.set_nonblocking(true).unwrap();
+        let port = Port { protocol: Protocol::Http, address: other.local_addr().unwrap() };
+        let client = guarded_client("consul.service".to_owned(), port, Target::Owner, HeaderValue::from_static("s"));
+        for client in [client.again(), client] {
+            let error = client.get::<Value>("/v1/status/leader").await.unwrap_err();
+            assert!(error.to_string().contains("does not listen there"), "{error}");
+        }
+        assert_eq!(other.accept().unwrap_err().kind(), io::ErrorKind::WouldBlock);
+    }
+}

@@ -1,0 +1,26 @@
+//! The part of the move that each host carries out for itself.
+
+mod comparison;
+pub(crate) mod config;
+mod dependencies;
+mod installation;
+mod live;
+mod markers;
+mod ports;
+mod probe;
+mod relay;
+pub(crate) mod removal;
+mod services;
+mod setup;
+mod substitute;
+pub(crate) mod system;
+mod units;
+
+pub(crate) use installation::{Installation, konsul};
+pub(crate) use live::LiveHost;
+pub(crate) use markers::blocked_by;
+pub(crate) use markers::is_konsul_aside;
+pub(crate) use ports::PEER;
+pub(crate) use services::service_files::serve_reloads;
+pub(crate) use setup::{CONFIG, Setup, find_api};
+pub(super) use substitute::has_substitute;

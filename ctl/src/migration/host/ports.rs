@@ -1,0 +1,75 @@
+//! The addresses at which clients reach Consul, and the side ports on which either system runs while it does not have them.
+
+use crate::{migration::seam::Target, server::Server};
+use serde::{Deserialize, Serialize};
+use std::net::{Ipv4Addr, SocketAddr};
+
+/// The port on which hosts reach the servers of Konsul. It stays, so that no later step has to change it.
+pub(crate) const PEER: u16 = 18300;
+
+/// A protocol for clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Protocol {
+    Http,
+    Https,
+    Dns,
+}
+
+impl Protocol {
+    pub(super) const ALL: [Self; 3] = [Self::Http, Self::Https, Self::Dns];
+
+    /// Returns its name in the settings of both systems.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Http => "http",
+            Self::Https => "https",
+            Self::Dns => "dns",
+        }
+    }
+
+    fn usual_port(self) -> u16 {
+        match self {
+            Self::Http => 8500,
+            Self::Https => 8501,
+            Self::Dns => 8600,
+        }
+    }
+
+    /// Returns the port that Consul opens unless it is configured otherwise.
+    pub(super) fn default_port(self) -> Option<u16> {
+        (self != Self::Https).then(|| self.usual_port())
+    }
+
+    pub(super) fn konsul_aside(self) -> SocketAddr {
+        (Ipv4Addr::LOCALHOST, 10_000 + self.usual_port()).into()
+    }
+
+    pub(super) fn consul_aside(self) -> u16 {
+        20_000 + self.usual_port()
+    }
+}
+
+/// An address for clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Port {
+    pub(super) protocol: Protocol,
+    pub(super) address: SocketAddr,
+}
+
+impl Port {
+    /// Returns the address to connect to.
+    pub(super) fn at(self, target: Target) -> SocketAddr {
+        let ip = if self.address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { self.address.ip() };
+        match target {
+            Target::KonsulAside => self.protocol.konsul_aside(),
+            Target::ConsulAside => SocketAddr::new(ip, self.protocol.consul_aside()),
+            Target::Owner => SocketAddr::new(ip, self.address.port()),
+        }
+    }
+
+    pub(super) fn server(self, target: Target) -> Server {
+        let address = self.at(target);
+        Server::Tcp { host: address.ip().to_string(), port: address.port(), tls: self.protocol == Protocol::Https }
+    }
+}

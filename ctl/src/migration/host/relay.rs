@@ -1,0 +1,219 @@
+//! Holds the ports of Consul while neither system has them. It lets requests wait, or passes them on unchanged.
+//!
+//! So the system that receives the requests can change at once, without a restart. The relay has a thread of its own, because DNS must
+//! not wait for a copy.
+
+use super::ports::{Port, Protocol};
+use crate::migration::seam::Target;
+use anyhow::Context as _;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with, sockopt};
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+use tokio::{
+    io::copy_bidirectional,
+    net::{TcpListener, TcpSocket, TcpStream, UdpSocket},
+    runtime::{Builder, Handle},
+    sync::{Semaphore, watch},
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
+
+const BACKLOG: u32 = 4096;
+/// The time that a system may need to open its port after a start.
+const START: Duration = Duration::from_secs(30);
+const RETRY: Duration = Duration::from_millis(20);
+/// Resolvers do not wait longer.
+const QUERY: Duration = Duration::from_secs(5);
+/// Queries over UDP that wait at one port. Further ones stay in the kernel's buffer.
+const QUERIES_MAX: usize = 4096;
+
+/// The receivers of requests; `None`: they wait.
+#[derive(Debug, Clone, Copy, Default)]
+struct Routes {
+    http: Option<Target>,
+    dns: Option<Target>,
+    /// Counts how often all connections were ended.
+    cuts: u64,
+}
+
+pub(super) struct Relay {
+    pub(super) runtime: Handle,
+    routes: watch::Sender<Routes>,
+    streams: JoinSet<()>,
+    datagrams: JoinSet<()>,
+    /// The sockets for UDP, which stay open until their last query is answered.
+    sockets: Vec<Weak<UdpSocket>>,
+}
+
+impl Relay {
+    pub(super) fn new() -> anyhow::Result<Self> {
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().context("start the relay")?;
+        // It owns the connections, which may last as long as this process.
+        let runtime = Box::leak(Box::new(runtime)).handle().clone();
+        let routes = watch::Sender::default();
+        Ok(Self { runtime, routes, streams: JoinSet::new(), datagrams: JoinSet::new(), sockets: Vec::new() })
+    }
+
+    /// Passes waiting and new requests on.
+    pub(super) fn pass(&self, http: Target) {
+        // Konsul's checks keep running, so it answers DNS queries for as long as the relay has the ports.
+        let dns = if http == Target::Owner { Target::Owner } else { Target::KonsulAside };
+        self.routes.send_modify(|routes| (routes.http, routes.dns) = (Some(http), Some(dns)));
+    }
+
+    /// Lets new requests wait, during a restart of Konsul.
+    pub(super) fn pause(&self) {
+        self.routes.send_modify(|routes| (routes.http, routes.dns) = (None, None));
+    }
+
+    /// Lets new HTTP requests wait, and ends all connections that were passed on. From now on, no client gets a response.
+    pub(super) fn freeze(&self) {
+        self.routes.send_modify(|routes| {
+            *routes = Routes { http: None, dns: Some(Target::KonsulAside), cuts: routes.cuts + 1 }
+        });
+    }
+
+    /// Takes the ports, unless it has them.
+    pub(super) fn open(&mut self, ports: &[Port]) -> anyhow::Result<()> {
+        if !self.streams.is_empty() {
+            return Ok(());
+        }
+        let _inside = self.runtime.enter();
+        let bind = |port: &Port| bind(*port).with_context(|| format!("listen on {}", port.address));
+        for (port, listener, socket) in ports.iter().map(bind).collect::<anyhow::Result<Vec<_>>>()? {
+            self.streams.spawn(accept(listener, port, self.routes.subscribe()));
+            if let Some(socket) = socket.map(Arc::new) {
+                self.sockets.push(Arc::downgrade(&socket));
+                self.datagrams.spawn(receive(socket, port, self.routes.subscribe()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Frees the TCP ports. systemd can then open all ports, and receives new datagrams in place of the relay.
+    pub(super) async fn close_streams(&mut self) {
+        self.streams.shutdown().await;
+    }
+
+    /// Stops receiving. Requests that have arrived are still passed on.
+    pub(super) async fn close(&mut self) {
+        self.close_streams().await;
+        self.datagrams.shutdown().await;
+    }
+
+    /// Waits until all queries are answered, after `close`. Consul cannot open a port that another socket has.
+    pub(super) async fn drained(&mut self) {
+        while self.sockets.iter().any(|socket| socket.strong_count() > 0) {
+            sleep(RETRY).await;
+        }
+        self.sockets.clear();
+    }
+}
+
+fn bind(port: Port) -> io::Result<(Port, TcpListener, Option<UdpSocket>)> {
+    let stream = tcp_socket(port.address)?;
+    stream.set_reuseaddr(true)?;
+    stream.bind(port.address)?;
+    let listener = stream.listen(BACKLOG)?;
+    if port.protocol != Protocol::Dns {
+        return Ok((port, listener, None));
+    }
+    let family = if port.address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    rustix::net::bind(&socket, &port.address)?;
+    Ok((port, listener, Some(UdpSocket::from_std(socket.into())?)))
+}
+
+fn tcp_socket(address: SocketAddr) -> io::Result<TcpSocket> {
+    if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
+}
+
+/// Waits until requests for this port are passed on. Returns the address for them, and the number of cuts.
+async fn route(port: Port, routes: &mut watch::Receiver<Routes>) -> io::Result<(SocketAddr, u64)> {
+    loop {
+        let now = *routes.borrow_and_update();
+        if let Some(target) = if port.protocol == Protocol::Dns { now.dns } else { now.http } {
+            return Ok((port.at(target), now.cuts));
+        }
+        routes.changed().await.map_err(io::Error::other)?;
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "a connection outlasts its listener, and ends with its client")]
+async fn accept(listener: TcpListener, port: Port, routes: watch::Receiver<Routes>) {
+    loop {
+        match listener.accept().await {
+            // A failure ends the connection, which its client notices.
+            Ok((client, _)) => drop(tokio::spawn(pass_stream(client, port, routes.clone()))),
+            // For example, there are too many open files.
+            Err(_) => sleep(RETRY).await,
+        }
+    }
+}
+
+async fn pass_stream(mut client: TcpStream, port: Port, mut routes: watch::Receiver<Routes>) -> io::Result<()> {
+    // Both systems give clients on the loopback address a special treatment, so the others must not seem to be there.
+    let source = Some(client.local_addr()?.ip().to_canonical()).filter(|ip| !ip.is_loopback());
+    let mut first_failure = None;
+    let (mut server, cuts) = loop {
+        let (address, cuts) = route(port, &mut routes).await?;
+        match connect(address, source).await {
+            Ok(server) => break (server, cuts),
+            Err(error) if first_failure.get_or_insert_with(Instant::now).elapsed() > START => return Err(error),
+            Err(_) => sleep(RETRY).await,
+        }
+    };
+    client.set_nodelay(true)?;
+    server.set_nodelay(true)?;
+    tokio::select! {
+        // No response may pass after a cut.
+        biased;
+        _ = routes.wait_for(|routes| routes.cuts != cuts) => Ok(()),
+        copied = copy_bidirectional(&mut client, &mut server) => copied.map(drop),
+    }
+}
+
+async fn connect(address: SocketAddr, source: Option<IpAddr>) -> io::Result<TcpStream> {
+    let socket = tcp_socket(address)?;
+    if let Some(ip) = source.filter(|ip| ip.is_ipv4() == address.is_ipv4()) {
+        socket.bind(SocketAddr::new(ip, 0))?;
+    }
+    socket.connect(address).await
+}
+
+#[expect(clippy::disallowed_methods, reason = "a query outlasts its listener, and ends by its timeout")]
+async fn receive(socket: Arc<UdpSocket>, port: Port, routes: watch::Receiver<Routes>) {
+    let slots = Arc::new(Semaphore::new(QUERIES_MAX));
+    let mut buffer = vec![0; usize::from(u16::MAX)];
+    while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
+        let Ok((length, client)) = socket.recv_from(&mut buffer).await else { continue };
+        let (socket, query, mut routes) = (Arc::clone(&socket), buffer[..length].to_vec(), routes.clone());
+        // After a failure, the resolver repeats its query.
+        drop(tokio::spawn(timeout(QUERY, async move {
+            let _slot = slot;
+            loop {
+                let (address, _) = route(port, &mut routes).await?;
+                tokio::select! {
+                    Ok(answer) = ask(address, &query) => return socket.send_to(&answer, client).await,
+                    // The system that was asked may have stopped.
+                    _ = routes.changed() => {}
+                }
+            }
+        })));
+    }
+}
+
+async fn ask(address: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+    let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(address).await?;
+    socket.send(query).await?;
+    let mut answer = Vec::with_capacity(usize::from(u16::MAX));
+    socket.recv_buf(&mut answer).await?;
+    Ok(answer)
+}

@@ -1,0 +1,162 @@
+//! Removes the move from this host: its service after `finish`, or everything after `cancel`.
+
+use super::{
+    installation::Installation,
+    markers::{blocked_by, is_konsul_aside},
+    services::service_files,
+    setup::CONFIG,
+    system::{self, Readers, entries, systemctl},
+};
+use crate::{
+    client::{ApiRequest, Client},
+    file,
+    json::text,
+    migration::{
+        record::{self, TOKEN_DESCRIPTION},
+        seam::Marker,
+    },
+};
+use anyhow::Context as _;
+use konsul_api::{
+    acl::description_for_way_back,
+    join_token::{JoinTokenInfo, JoinTokenState},
+};
+use serde_json::Value;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+pub(crate) const SERVICE: &str = "konsul-migrate.service";
+/// Has an empty file for each join token that `prepare` has created on this server.
+const JOIN_TOKENS: &str = "join-tokens";
+const ORIGINAL_CONFIG: &str = "/etc/konsul/konsul.toml.before-migrate";
+const DERIVED_CONFIG_HEAD: &[u8] = b"# `konsulctl migrate prepare`";
+/// The files that `prepare` derives from Consul's configuration.
+const DERIVED_FILES: [&str; 5] = [
+    "/etc/konsul/default.token",
+    "/etc/konsul/konsul.toml.previous",
+    "/etc/konsul/services.d/from-consul.json",
+    "/etc/konsul/tls/consul-*.pem",
+    "/etc/konsul/watch-consul-[0-9]*",
+];
+const DROP_INS: [&str; 2] =
+    ["/run/systemd/system/*.d/*-konsul-migrate.conf", "/etc/systemd/system/*.d/*-konsul-migrate.conf"];
+
+pub(crate) fn record_join_token(id: &str) -> anyhow::Result<()> {
+    system::save(&system::own(JOIN_TOKENS).join(id), "", Readers::Root)
+}
+
+pub(super) async fn revoke_join_tokens(konsul: &Client) -> anyhow::Result<()> {
+    let own = system::own(JOIN_TOKENS);
+    let all: Vec<JoinTokenInfo> = if own.exists() { konsul.get("/v1/cluster/join-token").await? } else { Vec::new() };
+    for token in all.iter().filter(|it| it.state == JoinTokenState::Valid && own.join(&it.id).exists()) {
+        konsul.json::<Value>(&ApiRequest::delete(format!("/v1/cluster/join-token/{}", token.id))).await?;
+    }
+    Ok(())
+}
+
+/// Deletes the tokens and policies that `back` has created. Each server does this, so that it does not depend on the command.
+pub(super) async fn delete_tokens(konsul: &Client) -> anyhow::Result<()> {
+    let hosts = record::reports(konsul).await?.into_keys();
+    let own: Vec<String> =
+        hosts.map(|name| description_for_way_back(&name)).chain([TOKEN_DESCRIPTION.into()]).collect();
+    delete_described(&own, konsul).await
+}
+
+pub(crate) async fn delete_tokens_of_removed_hosts(konsul: &Client) -> anyhow::Result<()> {
+    let hosts = record::reports(konsul).await?.into_keys();
+    let joined = record::joined(konsul).await?;
+    let own: Vec<String> =
+        hosts.filter(|name| !joined.contains(name)).map(|name| description_for_way_back(&name)).collect();
+    if own.is_empty() { Ok(()) } else { delete_described(&own, konsul).await }
+}
+
+async fn delete_described(own: &[String], konsul: &Client) -> anyhow::Result<()> {
+    for (list, kind, id) in [("tokens", "token", "AccessorID"), ("policies", "policy", "ID")] {
+        let all: Vec<Value> = match konsul.get(format!("/v1/acl/{list}")).await {
+            // Access control is off.
+            Err(error) if error.status() == Some(401) => return Ok(()),
+            all => all?,
+        };
+        for object in all.iter().filter(|object| own.iter().any(|it| it == text(object, "Description"))) {
+            konsul.ask(&ApiRequest::delete(format!("/v1/acl/{kind}/{}", text(object, id)))).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Keeps the configuration that `prepare` replaces. A repeated `prepare` leaves the original for `cancel`.
+pub(crate) fn keep_configuration(content: &[u8]) -> anyhow::Result<()> {
+    let previous = format!("{CONFIG}.previous");
+    let path = if content.starts_with(DERIVED_CONFIG_HEAD) { &previous } else { ORIGINAL_CONFIG };
+    system::save(Path::new(path), content, Readers::All)
+}
+
+fn remove_tree(path: &Path) -> anyhow::Result<()> {
+    if !path.is_dir() {
+        return system::remove(path);
+    }
+    fs::remove_dir_all(path).with_context(|| format!("remove {}", path.display()))
+}
+
+fn matching(patterns: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
+    let found = patterns.iter().map(|pattern| glob::glob(pattern)).collect::<Result<Vec<_>, _>>()?;
+    Ok(found.into_iter().flatten().collect::<Result<_, _>>()?)
+}
+
+/// Ends this process, too.
+pub(super) async fn remove_service(host: &Installation) -> anyhow::Result<()> {
+    host.clear_marker(Marker::ConsulGuarded)?;
+    system::remove(Path::new(service_files::SOCKET))?;
+    // First, because the service must not start with a part of its files.
+    system::remove(&Installation::path())?;
+    remove_tree(&system::own(""))?;
+    systemctl(&["disable", "--now", "--no-block", SERVICE]).await
+}
+
+/// Returns whether the move has stopped Consul on this host, and not started it again.
+pub(crate) fn is_consul_stopped() -> anyhow::Result<bool> {
+    Ok(blocked_by()?.is_some() || Installation::load().is_ok_and(|host| host.has_marker(Marker::ConsulStarts)))
+}
+
+/// Returns what `cancel` deletes, in that order. The drop-ins come late, because they prove that Konsul's data is only a copy.
+pub(crate) fn prepared_files() -> anyhow::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    if is_konsul_aside() {
+        paths.extend(entries("/var/lib/konsul")?.into_iter().filter(|path| !path.ends_with("lost+found")));
+        // Older backups are those of another cluster.
+        let created = |path: &Path| fs::symlink_metadata(path).and_then(|it| it.created()).ok();
+        let began = created(&system::own(""));
+        let backups = entries("/var/lib/konsul-backup")?.into_iter();
+        paths.extend(backups.filter(|path| began.is_some() && created(path) >= began));
+    }
+    paths.extend(matching(&DERIVED_FILES)?);
+    paths.extend(matching(&DROP_INS)?);
+    Ok(paths)
+}
+
+/// Undoes `prepare`. The directory of the move is removed last, so that `cancel` can be repeated until then.
+pub(crate) async fn undo_preparation() -> anyhow::Result<()> {
+    let sockets = ["http", "https", "rpc", "dns", "admin"].map(|name| format!("konsul-{name}.socket"));
+    let disable = ["disable", SERVICE, "konsul.service", "konsul-backup.timer", "konsul-verify.timer"];
+    systemctl(&disable.into_iter().chain(sockets.iter().map(String::as_str)).collect::<Vec<_>>()).await?;
+    // At the next boot, an enabled Konsul would take the ports of Consul.
+    system::sync_units()?;
+    systemctl(&["stop", "konsul.service", "konsul-*"]).await?;
+    system::remove(&Installation::path())?;
+    if fs::read(CONFIG).is_ok_and(|content| content.starts_with(DERIVED_CONFIG_HEAD)) {
+        let original = fs::read(ORIGINAL_CONFIG).ok().filter(|content| !content.starts_with(DERIVED_CONFIG_HEAD));
+        system::save(Path::new(CONFIG), original.unwrap_or_default(), Readers::All)?;
+        system::remove(Path::new(ORIGINAL_CONFIG))?;
+    }
+    let drop_ins = matching(&DROP_INS)?;
+    prepared_files()?.iter().try_for_each(|path| remove_tree(path))?;
+    for path in drop_ins {
+        // This fails if the operator has other drop-ins there.
+        fs::remove_dir(file::parent(&path)).ok();
+    }
+    system::remove(Path::new(service_files::SOCKET))?;
+    systemctl(&["daemon-reload"]).await?;
+    remove_tree(&system::own(""))
+}

@@ -1,0 +1,237 @@
+//! Adds two files to Consul's configuration for one start, so that its checks keep their status. `consul::restart` derives their content.
+
+use super::{registrations::of_konsul, saved_checks};
+use crate::{
+    client::Client,
+    hcl::{self, Members, Value},
+    migration::{
+        consul::{
+            configuration::{self, Document, START_FILES},
+            definitions,
+            process::ADDED_DIRS,
+            restart::InitialStatus,
+            stored::{Stored, StoredCheck},
+        },
+        host::{
+            installation::{Installation, Service},
+            system::{self, Readers, command_line, systemctl},
+        },
+        seam::{Target, UnitAction},
+    },
+    path::Path as ApiPath,
+};
+use anyhow::Context as _;
+use serde_json::Value as Json;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use tokio::time::timeout;
+
+/// Clients may be waiting for Consul meanwhile.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// Consul has read its configuration after this time, or has refused it.
+const START_TIMEOUT: Duration = Duration::from_secs(15);
+/// The files of a Consul that runs aside, without their watches.
+const COPIES_DIR: &str = "/run/konsul-migrate-copies";
+const NO_PLACE: &str = "a script starts Consul, and no writable -config-dir has all its definitions";
+
+impl Service {
+    /// Returns the operator's first and last directory, unless a definition is outside of the directories.
+    fn own_dirs(&self, documents: &[Document]) -> Option<[PathBuf; 2]> {
+        let dirs = configuration::dirs(&self.arguments);
+        let is_inside = |it: &Document| Path::new(&it.origin).parent().is_some_and(|dir| dirs.contains(&dir));
+        let defines = |it: &[Document]| {
+            [["service", "services"], ["check", "checks"]]
+                .iter()
+                .any(|names| !definitions::blocks(it, *names).is_empty())
+        };
+        let ends = [dirs.first()?, dirs.last()?].map(|dir| self.working_dir.join(dir));
+        let is_writable =
+            ends.iter().all(|dir| dir.is_dir() && rustix::fs::access(dir, rustix::fs::Access::WRITE_OK).is_ok());
+        (is_writable && documents.chunks(1).all(|it| is_inside(&it[0]) || !defines(it))).then_some(ends)
+    }
+
+    /// Returns every path at which a start file may be.
+    fn start_files(&self) -> Vec<PathBuf> {
+        let dirs = configuration::dirs(&self.arguments).into_iter().chain(ADDED_DIRS.map(Path::new));
+        dirs.flat_map(|dir| START_FILES.map(|name| self.working_dir.join(dir).join(name))).collect()
+    }
+
+    /// Returns the path of the drop-in that adds directories to the command.
+    fn start_drop_in(&self) -> PathBuf {
+        format!("/run/systemd/system/{}.d/57-konsul-migrate.conf", self.unit).into()
+    }
+
+    /// Returns whether the command of the unit can be replaced without skipping a script around Consul.
+    async fn is_started_directly(&self) -> anyhow::Result<bool> {
+        Ok(starts_directly(&system::run("systemctl", &["cat", &self.unit]).await?))
+    }
+
+    /// Writes a file of Consul's configuration, which may have tokens.
+    fn save_settings(&self, path: &Path, settings: &Members) -> anyhow::Result<()> {
+        // The operator may own the data directory, but Consul has created this one.
+        let own = fs::metadata(self.data_dir.join("serf")).context("find the user of Consul")?;
+        system::save(path, hcl::written(settings, configuration::format(&self.arguments)), Readers::User(own.uid()))
+    }
+
+    /// Returns the arguments of a Consul that runs aside. It has no watches, whose handlers would get its outdated data.
+    pub(crate) fn arguments_aside(&self) -> anyhow::Result<Vec<String>> {
+        let mut count = 0;
+        with_added_dirs(configuration::without_watches(&self.arguments, &self.working_dir, |settings| {
+            count += 1;
+            let path = format!("{COPIES_DIR}/{count}.hcl");
+            self.save_settings(Path::new(&path), settings).map(|()| path)
+        })?)
+    }
+}
+
+/// Reads the output of `systemctl cat`, without the drop-ins of the move.
+fn starts_directly(unit: &str) -> bool {
+    let files =
+        unit.split("\n# /").filter(|file| file.lines().next().is_some_and(|it| !it.ends_with("-konsul-migrate.conf")));
+    let command = files.flat_map(str::lines).filter_map(|line| line.trim().strip_prefix("ExecStart=")).last();
+    let words: Vec<&str> = command.unwrap_or_default().split_whitespace().map(|word| word.trim_matches('"')).collect();
+    matches!(words[..], [program, "agent", ..] if Path::new(program).ends_with("consul"))
+}
+
+/// The directories stay until the next boot, because Consul lists them at each reload.
+fn with_added_dirs(arguments: Vec<String>) -> anyhow::Result<Vec<String>> {
+    ADDED_DIRS.iter().try_for_each(|dir| system::create_dir(Path::new(dir)))?;
+    let [first, last] = ADDED_DIRS.map(|dir| vec![format!("-config-dir={dir}")]);
+    Ok([first, arguments, last].concat())
+}
+
+/// Prepares the next start of the ended Consul.
+pub(crate) async fn write(host: &Installation, konsul: &Client, is_aside: bool) -> anyhow::Result<()> {
+    let service = &host.service;
+    remove(host).await?;
+    let rows = timeout(READ_TIMEOUT, of_konsul(konsul)).await.context("read the checks of Konsul")??;
+    if rows.checks.is_empty() {
+        return Ok(());
+    }
+    let documents = service.configuration();
+    let initial = InitialStatus::derive(&documents, &Stored::read(&service.data_dir)?, &rows)?;
+    let own_dirs = service.own_dirs(&documents).filter(|_| !is_aside);
+    if own_dirs.is_none() && !is_aside {
+        anyhow::ensure!(service.is_started_directly().await?, NO_PLACE);
+        let arguments = with_added_dirs(service.arguments.clone())?;
+        let line =
+            command_line([service.binary.as_str(), "agent"].into_iter().chain(arguments.iter().map(String::as_str)));
+        system::save(&service.start_drop_in(), format!("[Service]\nExecStart=\nExecStart={line}\n"), Readers::All)?;
+        systemctl(&["daemon-reload"]).await?;
+    }
+    saved_checks::save(&service.data_dir, &initial.stored)?;
+    let [first, last] = own_dirs.unwrap_or_else(|| ADDED_DIRS.map(PathBuf::from));
+    service.save_settings(&first.join(START_FILES[0]), &vec![("checks".to_owned(), Value::List(initial.checks))])?;
+    service.save_settings(&last.join(START_FILES[1]), &vec![("services".to_owned(), Value::List(initial.services))])
+}
+
+/// Describes the checks that cannot keep their status at the end of `back`.
+pub(crate) async fn forecast(host: &Installation, konsul: &Client) -> anyhow::Result<Vec<String>> {
+    let service = &host.service;
+    let rows = of_konsul(konsul).await?;
+    let mut documents = service.configuration();
+    let initial = InitialStatus::derive(&documents, &Stored::read(&service.data_dir)?, &rows)?;
+    let mut lost: Vec<String> =
+        initial.lost.iter().map(|id| format!("the check {id}, which Konsul does not run in this form")).collect();
+    let has_healthy = rows.checks.iter().any(|row| row.check.status != "critical");
+    if has_healthy && service.own_dirs(&documents).is_none() && !service.is_started_directly().await? {
+        lost.push(format!("all checks, because {NO_PLACE}"));
+    }
+    // Consul reads `-hcl` after all files.
+    documents.retain(|it| it.origin == configuration::COMMAND_LINE);
+    for (id, _) in definitions::tokens(&documents) {
+        if rows.checks.iter().any(|row| row.check.service_id == id && row.check.status != "critical") {
+            lost.push(format!("the service {id}, which is defined with -hcl"));
+        }
+    }
+    Ok(lost.iter().map(|what| format!("the status of {what}: critical until Consul has checked it")).collect())
+}
+
+/// Removes the start files, which would hide later changes of the operator's files, and gives Consul the files of its checks again.
+async fn withdraw(service: &Service) -> anyhow::Result<()> {
+    service.start_files().iter().try_for_each(|path| system::remove(path))?;
+    saved_checks::restore(&service.data_dir)?;
+    if service.start_drop_in().exists() {
+        system::remove(&service.start_drop_in())?;
+        systemctl(&["daemon-reload"]).await?;
+    }
+    Ok(())
+}
+
+/// Removes all that was added for a start. Consul has ended, or has started completely.
+pub(crate) async fn remove(host: &Installation) -> anyhow::Result<()> {
+    let data_dir = &host.service.data_dir;
+    withdraw(&host.service).await?;
+    saved_checks::discard(data_dir, &saved_checks::list(data_dir)?)
+}
+
+/// Removes the copies of Consul's files, when it no longer runs aside.
+pub(crate) fn remove_copies() -> anyhow::Result<()> {
+    if Path::new(COPIES_DIR).exists() {
+        fs::remove_dir_all(COPIES_DIR).with_context(|| format!("remove {COPIES_DIR}"))?;
+    }
+    Ok(())
+}
+
+/// Ends a start. A check that a client has deregistered during it does not get its file again.
+pub(crate) async fn complete(host: &Installation, target: Target) -> anyhow::Result<()> {
+    let data_dir = &host.service.data_dir;
+    let documents = host.service.configuration();
+    let mut services: BTreeSet<String> = Stored::read(data_dir)?.services.into_keys().chain([String::new()]).collect();
+    services.extend(definitions::tokens(&documents).into_iter().map(|(id, _)| id.to_owned()));
+    let mut visible = BTreeMap::new();
+    let mut gone = Vec::new();
+    for (name, row) in saved_checks::list(data_dir)? {
+        let consul = host.consul(target, row.token.parse()?);
+        if !visible.contains_key(&row.token) {
+            visible.insert(row.token.clone(), consul.get::<Json>("/v1/agent/checks").await.ok());
+        }
+        let is_missing = visible[&row.token].as_ref().is_some_and(|checks| checks[&row.check.id].is_null());
+        if !services.contains(&row.check.service_id) || (is_missing && may_read(&consul, &host.name, &row).await) {
+            gone.push((name, row));
+        }
+    }
+    saved_checks::discard(data_dir, &gone)?;
+    remove(host).await
+}
+
+/// Returns whether this client would see the check. In doubt the check stays, because a service without it counts as healthy.
+async fn may_read(consul: &Client, node: &str, row: &StoredCheck) -> bool {
+    let path = match row.check.service_id.as_str() {
+        "" => ApiPath::below("/v1/catalog/node/", node),
+        id => ApiPath::below("/v1/agent/service/", id),
+    };
+    consul.get::<Json>(path).await.is_ok_and(|found| found.is_object())
+}
+
+/// Starts Consul without the start files if it may have refused them. That has no effect on a running Consul.
+pub(crate) async fn give_up_if_late(host: &Installation) -> anyhow::Result<()> {
+    let written = host.service.start_files().iter().find_map(|path| fs::metadata(path).ok()?.modified().ok());
+    if written.is_some_and(|time| time.elapsed().ok().is_none_or(|age| age > START_TIMEOUT)) {
+        withdraw(&host.service).await?;
+        host.systemd(UnitAction::StartConsul).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_script_around_consul_is_not_skipped() {
+        let direct = "ExecStart=/usr/bin/consul agent $OPTIONS\n";
+        assert!(starts_directly(&format!("# /lib/consul.service\n{direct}")));
+        assert!(!starts_directly(&format!(
+            "# /lib/consul.service\n{direct}\n# /etc/own.conf\nExecStart=\nExecStart=/bin/start"
+        )));
+        assert!(!starts_directly(&format!(
+            "# /lib/consul.service\nExecStart=/bin/start\n\n# /run/60-konsul-migrate.conf\n{direct}"
+        )));
+    }
+}

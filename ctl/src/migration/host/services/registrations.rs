@@ -1,0 +1,298 @@
+//! Copies the services and checks of this host between its agent of Consul and Konsul.
+
+use crate::{
+    client::{ApiRequest, Client, ClientError},
+    hcl,
+    import::transfer::{self, Report},
+    json::{essence, only, text},
+    migration::{
+        consul::{
+            configuration::Document,
+            definitions,
+            stored::{OF_REFUSED_SERVICE, OF_SERVICE, Stored, TtlReport, job_fields},
+        },
+        host::installation::Installation,
+    },
+    path::Path as ApiPath,
+};
+use konsul_api::migration::{CheckState, Definitions};
+use serde_json::{Value, json};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+/// A service or a check, by its id. Services sort first, because checks need them.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Subject {
+    Service(String),
+    Check(String),
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Registration {
+    /// The body of the request that registers it.
+    pub(crate) body: Value,
+    /// The token that it has in Consul.
+    pub(crate) token: Option<String>,
+    /// The fields that it has in Consul, and not in Konsul.
+    pub(crate) unknown_fields: Vec<String>,
+}
+
+/// The registrations of one agent, in the form of requests to another one.
+#[derive(Debug, Default)]
+pub(crate) struct Registrations {
+    pub(crate) all: BTreeMap<Subject, Registration>,
+    /// The last report of each TTL check.
+    reports: BTreeMap<String, TtlReport>,
+    /// The reasons, by the id of the service; empty: the host.
+    pub(crate) maintenance: BTreeMap<String, String>,
+}
+
+/// Copies in one direction, again and again. It sends only what has changed.
+#[derive(Debug, Default)]
+pub(crate) struct Copier {
+    /// The bodies that the receiver has.
+    pub(crate) registered: BTreeMap<Subject, Value>,
+    reported: BTreeMap<String, TtlReport>,
+}
+
+impl Subject {
+    fn kind(&self) -> &'static str {
+        match self {
+            Self::Service(_) => "service",
+            Self::Check(_) => "check",
+        }
+    }
+
+    pub(crate) fn id(&self) -> &str {
+        let (Self::Service(id) | Self::Check(id)) = self;
+        id
+    }
+
+    pub(crate) fn registration(&self, body: &Value) -> anyhow::Result<ApiRequest> {
+        ApiRequest::put(format!("/v1/agent/{}/register", self.kind())).json(body)
+    }
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} {}", self.kind(), self.id())
+    }
+}
+
+impl Registration {
+    pub(crate) fn of_service(service: &Value) -> Self {
+        let mut body = only(service, &[&OF_SERVICE[..], &OF_REFUSED_SERVICE].concat());
+        body["Name"] = service["Service"].clone();
+        Self { body: without_empty(body), ..Self::default() }
+    }
+
+    /// Returns the services of Consul's files by id. Their bodies contain only tags.
+    pub(crate) fn in_files(documents: &[Document]) -> BTreeMap<String, Self> {
+        let services = definitions::blocks(documents, ["service", "services"]).into_iter();
+        let one = |(service, (id, token)): (_, (&str, &str))| {
+            let body = json!({ "Tags": hcl::member(service, "tags").map(hcl::Value::texts) });
+            let unknown_fields = definitions::unknown_fields(service);
+            (id.to_owned(), Self { body, token: Some(token.to_owned()), unknown_fields })
+        };
+        services.zip(definitions::tokens(documents)).map(one).collect()
+    }
+
+    pub(crate) fn is_refused_service(&self) -> bool {
+        OF_REFUSED_SERVICE.iter().any(|field| self.body.get(field).is_some())
+    }
+
+    /// Returns the service of a check.
+    pub(crate) fn service(&self) -> Subject {
+        Subject::Service(text(&self.body, "ServiceID").to_owned())
+    }
+}
+
+impl Registrations {
+    fn add_check(&mut self, check: &CheckState, job: Option<&Value>, rest: Registration) {
+        let CheckState { id, name, notes, service_id, .. } = check;
+        if let Some(job) = job {
+            let mut body = without_empty(json!({ "ID": id, "Name": name, "Notes": notes, "ServiceID": service_id }));
+            job_fields(job).into_iter().for_each(|(name, value)| body[name] = value);
+            self.all.insert(Subject::Check(id.clone()), Registration { body, ..rest });
+        } else if id == "_node_maintenance" || id.starts_with("_service_maintenance:") {
+            self.maintenance.insert(service_id.clone(), notes.clone());
+        }
+    }
+
+    pub(crate) fn of_konsul(rows: &Definitions) -> Self {
+        let mut own = Self::default();
+        for row in &rows.services {
+            own.all.insert(Subject::Service(row.service.id.clone()), Registration::of_service(&json!(row.service)));
+        }
+        for row in &rows.checks {
+            own.add_check(&row.check, row.job.as_ref(), Registration::default());
+            if row.is_ttl() {
+                own.reports.insert(row.check.id.clone(), TtlReport { check: row.check.clone(), expires: None });
+            }
+        }
+        own
+    }
+
+    pub(crate) fn of_consul(stored: Stored) -> Self {
+        let mut own = Self { reports: stored.reports, ..Self::default() };
+        for (id, row) in stored.services {
+            let body = Registration::of_service(&row.service).body;
+            let unknown_fields = row.unknown_fields();
+            own.all.insert(Subject::Service(id), Registration { body, token: Some(row.token), unknown_fields });
+        }
+        for row in stored.checks.into_values() {
+            let unknown_fields = row.unknown_fields();
+            let rest = Registration { body: Value::Null, token: Some(row.token), unknown_fields };
+            own.add_check(&row.check, row.job.as_ref(), rest);
+        }
+        own
+    }
+}
+
+/// Omits the empty fields, which the receiving version may not know.
+fn without_empty(mut body: Value) -> Value {
+    let has_keys = |value: &Value| value.as_object().is_some_and(|it| !it.is_empty());
+    body.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, it| has_keys(it) || essence(it).is_some()));
+    body
+}
+
+pub(crate) async fn of_konsul(konsul: &Client) -> anyhow::Result<Definitions> {
+    Ok(konsul.get("/v1/internal/migration/definitions").await?)
+}
+
+/// Sends a request with this token, which Consul then keeps for the registration. If there is none, or it is refused, uses that of `agent`.
+pub(crate) async fn send_as(
+    token: Option<&str>,
+    request: &ApiRequest,
+    agent: &Client,
+) -> anyhow::Result<Option<String>> {
+    if let Some(token) = token {
+        match transfer::refusal(request, &agent.again().by(Some(token.parse()?))).await {
+            Err(error) if error.downcast_ref().and_then(ClientError::status) == Some(403) => {}
+            result => return result,
+        }
+    }
+    transfer::refusal(request, agent).await
+}
+
+impl Copier {
+    /// Gives Konsul what clients have registered in Consul. Returns what stays behind.
+    pub(crate) async fn copy_to_konsul(
+        &mut self,
+        installation: &Installation,
+        konsul: &Client,
+    ) -> anyhow::Result<Vec<String>> {
+        let mut wanted = Registrations::of_consul(Stored::read(&installation.service.data_dir)?);
+        let mut rows = of_konsul(konsul).await?;
+        // `back` has registered these only for their tags.
+        for row in rows.services.iter().filter(|row| row.is_in_file && row.service.enable_tag_override) {
+            wanted.all.remove(&Subject::Service(row.service.id.clone()));
+        }
+        // The coordinator names proxies as losses of the mesh.
+        let proxies = wanted.all.iter().filter(|(_, it)| it.body.get("Kind").is_some());
+        let proxies: BTreeSet<Subject> = proxies.map(|(subject, _)| subject.clone()).collect();
+        wanted.all.retain(|subject, it| !proxies.contains(subject) && !proxies.contains(&it.service()));
+        // Consul keeps the last report of a check that was removed from its files.
+        let of_ttl: BTreeSet<&String> =
+            rows.checks.iter().filter(|row| row.is_ttl()).map(|row| &row.check.id).collect();
+        wanted.reports.retain(|id, _| of_ttl.contains(id) || wanted.all.contains_key(&Subject::Check(id.clone())));
+        rows.services.retain(|row| !row.is_in_file);
+        rows.checks.retain(|row| !row.is_in_file);
+        let mut losses = Vec::new();
+        for (subject, it) in &mut wanted.all {
+            it.token = None;
+            if matches!(subject, Subject::Service(_)) && !it.unknown_fields.is_empty() && !it.is_refused_service() {
+                losses.push(format!("{} of {subject}: Konsul does not support it", it.unknown_fields.join(", ")));
+            }
+        }
+        losses.extend(self.apply(&wanted, &Registrations::of_konsul(&rows), konsul).await?);
+        Ok(losses)
+    }
+
+    pub(crate) async fn apply(
+        &mut self,
+        wanted: &Registrations,
+        existing: &Registrations,
+        agent: &Client,
+    ) -> anyhow::Result<Vec<String>> {
+        let mut report = Report::default();
+        let mut send = async |what: String, token: Option<&str>, request: ApiRequest| {
+            let refusal = send_as(token, &request, agent).await?;
+            refusal.iter().for_each(|why| report.leave(&what, why));
+            anyhow::Ok(refusal.is_none())
+        };
+        let is_gone = |subject: &Subject| existing.all.contains_key(subject) && !wanted.all.contains_key(subject);
+        // A service takes its checks with it. Without them, it would be healthy for a moment.
+        for (subject, _) in existing.all.iter().filter(|(subject, it)| is_gone(subject) && !is_gone(&it.service())) {
+            let path = ApiPath::below(&format!("/v1/agent/{}/deregister/", subject.kind()), subject.id());
+            send(format!("the removal of the {subject}"), None, ApiRequest::put(path)).await?;
+        }
+        self.registered.retain(|subject, _| existing.all.contains_key(subject));
+        self.reported.retain(|id, _| wanted.reports.contains_key(id));
+        for (subject, Registration { body, token, .. }) in &wanted.all {
+            let is_current = self.registered.get(subject) == Some(body);
+            if !is_current && send(subject.to_string(), token.as_deref(), subject.registration(body)?).await? {
+                self.reported.remove(subject.id());
+                self.registered.insert(subject.clone(), body.clone());
+            }
+        }
+        for (id, state) in &wanted.reports {
+            let request = ApiRequest::put(ApiPath::below("/v1/agent/check/update/", id)).json(&state.body())?;
+            if self.reported.get(id) != Some(state)
+                && send(format!("the status of the check {id}"), None, request).await?
+            {
+                self.reported.insert(id.clone(), state.clone());
+            }
+        }
+        for id in wanted.maintenance.keys().chain(existing.maintenance.keys()) {
+            let differs = wanted.maintenance.contains_key(id) != existing.maintenance.contains_key(id);
+            if differs && !is_gone(&Subject::Service(id.clone())) {
+                send("a maintenance".to_owned(), None, maintenance(id, wanted)).await?;
+            }
+        }
+        Ok(report.left)
+    }
+}
+
+pub(crate) fn maintenance(service_id: &str, wanted: &Registrations) -> ApiRequest {
+    let reason = wanted.maintenance.get(service_id);
+    let path = match service_id {
+        "" => ApiPath::new("/v1/agent/maintenance"),
+        id => ApiPath::below("/v1/agent/service/maintenance/", id),
+    };
+    ApiRequest::put(path.with("enable", &reason.is_some()).with_some("reason", reason))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    #[test]
+    fn the_files_of_an_agent_become_requests() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(dir.path().join("checks/state")).unwrap();
+        fs::create_dir_all(dir.path().join("services/configs")).unwrap();
+        let service = json!({ "ID": "w", "Service": "web", "Port": 80, "Meta": null, "Proxy": { "Expose": {} } });
+        let check = json!({ "CheckID": "c", "Name": "n", "ServiceID": "w", "Status": "critical" });
+        let maintenance = json!({ "CheckID": "_service_maintenance:w", "ServiceID": "w", "Notes": "disk" });
+        for (name, row) in [
+            ("services/1", json!({ "Token": "secret", "Service": service })),
+            ("services/2-tmp", json!({ "Service": { "ID": "half" } })),
+            ("checks/1", json!({ "Check": check, "ChkType": { "CheckID": "", "TTL": 5, "HTTP": "", "Timeout": 0 } })),
+            ("checks/2", json!({ "Check": maintenance, "ChkType": null })),
+            ("checks/state/1", json!({ "CheckID": "c", "Status": "passing", "Expires": 1 })),
+        ] {
+            fs::write(dir.path().join(name), row.to_string()).unwrap();
+        }
+        let found = Registrations::of_consul(Stored::read(dir.path()).unwrap());
+        let expected = [
+            json!({ "ID": "w", "Name": "web", "Port": 80 }),
+            json!({ "ID": "c", "Name": "n", "ServiceID": "w", "TTL": "5ns" }),
+        ];
+        assert_eq!(found.all.into_values().map(|it| it.body).collect::<Vec<_>>(), expected);
+        assert_eq!((found.reports["c"].check.status.as_str(), found.maintenance["w"].as_str()), ("critical", "disk"));
+    }
+}

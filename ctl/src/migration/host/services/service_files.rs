@@ -1,0 +1,263 @@
+//! Converts the services and checks in Consul's files into one file for Konsul: continuously before the switch, and at each reload after it.
+
+use crate::{
+    client::{ApiRequest, Client},
+    import::transfer,
+    json::{elements, text},
+    migration::{
+        consul::{
+            configuration::{self, Document},
+            definitions,
+        },
+        host::{
+            config::{konsul_toml::Config, validation},
+            installation::Installation,
+            substitute,
+            system::{self, Readers},
+        },
+        seam::Marker,
+    },
+};
+use anyhow::{Context as _, bail, ensure};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::{Value, json};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    fs::{self, Permissions},
+    os::unix::fs::{PermissionsExt as _, chown},
+    path::Path,
+};
+use tokio::{io::AsyncWriteExt as _, net::UnixListener};
+
+pub(crate) const FILE: &str = "/etc/konsul/services.d/from-consul.json";
+/// The daemon connects to this socket at each request for a reload.
+pub(crate) const SOCKET: &str = "/run/konsul/migrate.sock";
+const LAST_CONVERSION: &str = "service-files.json";
+const LISTS: [&str; 2] = ["services", "checks"];
+
+/// The result of a conversion. The next one recognizes the operator's changes by it.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Conversion {
+    written: Value,
+    /// The other settings of Consul, by name.
+    settings: BTreeMap<String, Vec<Value>>,
+    /// The parts of definitions that stay behind.
+    omitted: BTreeSet<String>,
+}
+
+impl Conversion {
+    fn of(written: Value, documents: &[Document]) -> Self {
+        let mut settings = BTreeMap::<_, Vec<_>>::new();
+        for (name, value) in documents.iter().flat_map(|it| it.settings.iter().flatten()) {
+            settings.entry(name.to_lowercase()).or_default().push(value.json());
+        }
+        settings.retain(|name, _| !["service", "check"].contains(&name.trim_end_matches('s')));
+        Self { written, settings, omitted: definitions::omitted(documents).collect() }
+    }
+
+    fn last() -> Option<Self> {
+        read(&system::own(LAST_CONVERSION))
+    }
+
+    fn record(&self) -> anyhow::Result<()> {
+        system::save(&system::own(LAST_CONVERSION), serde_json::to_vec(self)?, Readers::Root)
+    }
+
+    fn write(&self) -> anyhow::Result<()> {
+        system::save(Path::new(FILE), format!("{:#}\n", self.written), Readers::Konsul)?;
+        self.record()
+    }
+
+    /// Returns whether the file has neither this content nor that of the last conversion.
+    fn would_overwrite_edits(&self, last: Option<&Self>) -> bool {
+        let is_ours = |found: Value| found == self.written || last.is_some_and(|last| found == last.written);
+        Path::new(FILE).exists() && !read(Path::new(FILE)).is_some_and(is_ours)
+    }
+
+    fn changed_settings<'c>(&'c self, last: &'c Self) -> BTreeSet<&'c String> {
+        let names = self.settings.keys().chain(last.settings.keys());
+        names.filter(|name| self.settings.get(*name) != last.settings.get(*name)).collect()
+    }
+}
+
+fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_slice(&fs::read(path).ok()?).ok()
+}
+
+fn unreadable(documents: &[Document]) -> Vec<String> {
+    documents.iter().filter_map(|it| Some(format!("read {}: {}", it.origin, it.settings.as_ref().err()?))).collect()
+}
+
+fn id(definition: &Value) -> &str {
+    let ids = ["id", "check_id", "checkid", "name"].map(|field| text(definition, field));
+    ids.into_iter().find(|id| !id.is_empty()).unwrap_or_default()
+}
+
+/// Returns the reason why the daemon would refuse a file with this content.
+fn refusal(content: &Value) -> anyhow::Result<Option<String>> {
+    let mut config = Config::default();
+    // The name of the host need not be valid.
+    config.set("node.name", "draft", "this check");
+    Ok(validation::mistakes(config, content)?.map(|why| why.replace("konsuld: services.json:1: ", "")))
+}
+
+/// Returns the content that the daemon accepts, and the mistakes. A refused definition keeps the form that it has in `previous`.
+fn accepted(
+    mut wanted: Value,
+    previous: &Value,
+    refusal: impl Fn(&Value) -> anyhow::Result<Option<String>>,
+) -> anyhow::Result<(Value, Vec<String>)> {
+    for list in LISTS {
+        // As in Consul, the last definition of an id applies.
+        let all = elements(&wanted, list);
+        let is_last = |(at, one): &(usize, &Value)| all[at + 1..].iter().all(|later| id(later) != id(one));
+        wanted[list] = all.iter().enumerate().filter(is_last).map(|(_, one)| one.clone()).collect();
+    }
+    let mut mistakes = Vec::new();
+    if refusal(&wanted)?.is_none() {
+        return Ok((wanted, mistakes));
+    }
+    let mut kept = json!({ "services": [], "checks": [] });
+    for list in LISTS {
+        for definition in elements(&wanted, list) {
+            let before = elements(previous, list).iter().find(|it| id(it) == id(definition) && *it != definition);
+            for candidate in std::iter::once(definition).chain(before) {
+                let mut draft = kept.clone();
+                draft[list] = elements(&kept, list).iter().chain([candidate]).cloned().collect();
+                let Some(why) = refusal(&draft)? else {
+                    kept = draft;
+                    break;
+                };
+                mistakes.push(format!("{} {} in Consul's files: {why}", list.trim_end_matches('s'), id(definition)));
+            }
+        }
+    }
+    Ok((kept, mistakes))
+}
+
+async fn checked(wanted: Value, previous: Value) -> anyhow::Result<(Value, Vec<String>)> {
+    tokio::task::spawn_blocking(move || accepted(wanted, &previous, refusal)).await?
+}
+
+/// Follows Consul's files before the switch.
+#[derive(Debug, Default)]
+pub(crate) struct ServiceFiles {
+    /// The definitions and the settings at the last copy.
+    seen: Option<Value>,
+    /// The definitions that Konsul refuses, with the reasons.
+    pub(crate) refusals: Vec<String>,
+}
+
+impl ServiceFiles {
+    /// Gives Konsul the definitions that Consul's files have now.
+    pub(crate) async fn copy(&mut self, host: &Installation, konsul: &Client) -> anyhow::Result<()> {
+        let documents = host.service.configuration();
+        if let Some(why) = unreadable(&documents).pop() {
+            bail!(why);
+        }
+        let mut conversion = Conversion::of(definitions::file(&documents), &documents);
+        let seen = Some(json!(conversion));
+        if self.seen == seen {
+            return Ok(());
+        }
+        (conversion.written, self.refusals) = checked(conversion.written, Value::Null).await?;
+        // Consul is in charge, so its files apply. `back` has named the edits as a loss.
+        if conversion.would_overwrite_edits(Conversion::last().as_ref()) {
+            fs::rename(FILE, format!("{FILE}.edited")).with_context(|| format!("rename {FILE}"))?;
+        }
+        conversion.write()?;
+        let refusal = transfer::refusal(&ApiRequest::put("/v1/agent/reload"), konsul).await?;
+        self.refusals.extend(refusal.map(|why| format!("the definitions in {FILE}: {why}")));
+        self.seen = seen;
+        Ok(())
+    }
+}
+
+/// Returns whether Konsul's file has edits that Consul's files lack. Fails if Consul could not start with those.
+pub(crate) fn has_edits(documents: &[Document]) -> anyhow::Result<bool> {
+    if let Some(why) = unreadable(documents).pop() {
+        bail!(why);
+    }
+    Ok(Conversion::of(definitions::file(documents), documents).would_overwrite_edits(Conversion::last().as_ref()))
+}
+
+/// Version 0.4.0 did not record its conversions. Its file counts as unedited if it still agrees with Consul's files.
+pub(crate) fn adopt(host: &Installation) -> anyhow::Result<()> {
+    let documents = host.service.configuration();
+    let unedited = read::<Value>(Path::new(FILE)).filter(|found| *found == definitions::file(&documents));
+    let conversion = Conversion::of(unedited.unwrap_or_default(), &documents);
+    if Conversion::last().is_none() { conversion.record() } else { Ok(()) }
+}
+
+/// Converts the files after the switch. Returns their mistakes.
+async fn reload(host: &Installation) -> anyhow::Result<Vec<String>> {
+    let documents = host.service.configuration();
+    let mut mistakes = unreadable(&documents);
+    let is_complete = mistakes.is_empty();
+    ensure!(
+        !is_complete || configuration::text(&documents, "data_dir").is_some(),
+        "the configuration of Consul was removed, so its services stay as they are; run `sudo konsulctl migrate finish`"
+    );
+    let last = Conversion::last().unwrap_or_default();
+    let mut wanted = definitions::file(&documents);
+    // A definition that is missing may be in the file that cannot be read.
+    for list in LISTS.into_iter().filter(|_| !is_complete) {
+        wanted[list] = elements(&last.written, list).iter().chain(elements(&wanted, list)).cloned().collect();
+    }
+    let (written, refusals) = checked(wanted, last.written.clone()).await?;
+    mistakes.extend(refusals);
+    let mut conversion = Conversion::of(written, &documents);
+    if !is_complete {
+        conversion.settings.clone_from(&last.settings);
+        conversion.omitted.extend(last.omitted.clone());
+    }
+    mistakes.extend(&conversion.omitted - &last.omitted);
+    let ignored =
+        |name| format!("the change of `{name}` in Consul's files has no effect; Konsul's settings are in /etc/konsul");
+    mistakes.extend(conversion.changed_settings(&last).into_iter().map(ignored));
+    if conversion.written == last.written {
+        conversion.record()?;
+    } else if conversion.would_overwrite_edits(Some(&last)) {
+        mistakes.push(format!(
+            "{FILE} may have edits, so the changes in Consul's files have no effect; move the edits there, delete \
+             from-consul.json, and reload again"
+        ));
+    } else {
+        conversion.write()?;
+    }
+    Ok(mistakes)
+}
+
+/// Responds to the daemon's requests for a conversion.
+pub(crate) async fn serve_reloads(host: &Installation) -> anyhow::Result<Infallible> {
+    system::remove(Path::new(SOCKET))?;
+    let listener = UnixListener::bind(SOCKET).with_context(|| format!("listen at {SOCKET}"))?;
+    chown(SOCKET, None, Some(system::konsul_group()?.gid.as_raw()))
+        .and_then(|()| fs::set_permissions(SOCKET, Permissions::from_mode(0o660)))
+        .with_context(|| format!("set the permissions of {SOCKET}"))?;
+    loop {
+        let (mut stream, _) = listener.accept().await.with_context(|| format!("accept at {SOCKET}"))?;
+        let is_due = host.has_marker(Marker::HandedOver) && !substitute::is_permanent(host);
+        let mistakes = if is_due { reload(host).await } else { Ok(Vec::new()) };
+        let mistakes = mistakes.unwrap_or_else(|error| vec![format!("{error:#}")]);
+        // The daemon reports a response that it does not get.
+        stream.write_all(json!(mistakes).to_string().as_bytes()).await.ok();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_definition_keeps_its_previous_form_and_costs_no_other() {
+        let service = |name: &str, port: i32| json!({ "name": name, "port": port });
+        let previous = json!({ "services": [service("a", 1), service("deleted", 1)] });
+        let wanted = json!({ "services": [service("a", -1), service("b", 1), service("b", 2), service("c", -1)] });
+        let refusal = |content: &Value| Ok(content.to_string().contains("-1").then(|| "port".to_owned()));
+        let (kept, mistakes) = accepted(wanted, &previous, refusal).unwrap();
+        assert_eq!(kept, json!({ "services": [service("a", 1), service("b", 2)], "checks": [] }));
+        assert_eq!(mistakes, ["service a in Consul's files: port", "service c in Consul's files: port"]);
+    }
+}

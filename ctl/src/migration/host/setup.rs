@@ -1,0 +1,387 @@
+//! Derives everything that Konsul needs on this host from the running Consul. Changes nothing.
+
+use super::{
+    config::{
+        konsul_toml::{Config, DEFAULT_TOKEN, Facts, RUNNING},
+        self_signed,
+        unit_environment::{self, Variables},
+        validation,
+    },
+    installation::{Installation, Service, guarded_client},
+    ports::{Port, Protocol},
+    system::{self, Readers},
+};
+use crate::{
+    checksum::Checksum,
+    client::{Client, ClientError},
+    exit::unmet,
+    file, hcl,
+    import::{acl::default_token, transfer::Datacenters},
+    json,
+    migration::{
+        consul::{
+            configuration::{self, Document, is_on, of_tls},
+            definitions::Watch,
+            effects,
+            finding::{self, Finding, Verdict},
+            process::{self, Process},
+            settings,
+        },
+        loss::LossKind,
+        seam::Target,
+    },
+    server::{self, Server},
+    tls::{self, Identity},
+};
+use anyhow::Context as _;
+use hyper::header::HeaderValue;
+use nix::unistd::User;
+use serde_json::Value;
+use std::{
+    collections::BTreeSet,
+    io::Write as _,
+    net::{IpAddr, SocketAddr, UdpSocket},
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+pub(crate) const CONFIG: &str = "/etc/konsul/konsul.toml";
+const SERVER_PORT: u16 = 8300;
+const CLIENT_CA: (&str, &str) = ("ca_file", "https.client_ca_file");
+const VERIFY_VARIABLE: &str = "CONSUL_HTTP_SSL_VERIFY";
+
+/// A file for Konsul.
+pub(crate) struct File {
+    pub(crate) path: PathBuf,
+    pub(crate) content: Vec<u8>,
+    pub(crate) readers: Readers,
+}
+
+pub(crate) struct Setup {
+    pub(crate) installation: Installation,
+    pub(crate) files: Vec<File>,
+    pub(crate) findings: Vec<Finding>,
+    /// If not, as on a client that was left out of the switch, the datacenter and the default token are those of Consul's files.
+    pub(crate) reaches_servers: bool,
+}
+
+/// The parts of a setup that its steps add to.
+struct SetupDraft<'d> {
+    documents: &'d [Document],
+    service: &'d Service,
+    /// The ids of Consul's user and group.
+    owner: (u32, u32),
+    files: Vec<File>,
+    findings: Vec<Finding>,
+}
+
+/// The properties of an agent that only its servers can confirm.
+struct Membership {
+    datacenter: String,
+    default_secret: Option<String>,
+    /// The accessor of the token for DNS.
+    dns_token: Option<String>,
+}
+
+impl Setup {
+    /// Returns the setup for `prepare`, or all that stops it.
+    pub(crate) async fn derive() -> anyhow::Result<Self> {
+        let setup = Box::pin(Self::examine()).await?;
+        let stops: Vec<_> =
+            setup.findings.iter().filter(|it| it.verdict == Verdict::Stops).map(Finding::line).collect();
+        if stops.is_empty() { Ok(setup) } else { Err(unmet(stops.join("\n"))) }
+    }
+
+    /// Returns the setup even if one of its findings stops the move, so that `plan` can show all of them.
+    pub(crate) async fn examine() -> anyhow::Result<Self> {
+        let process = only_agent()?;
+        let service = service(&process).await?;
+        let documents = service.configuration();
+        let listeners = process.listeners()?;
+        let ports = ports(&documents, &listeners);
+        let api = api(&ports).ok_or_else(|| unmet("Consul has no TCP port for HTTP or HTTPS"))?;
+        let identity = identity(&documents, &service.working_dir);
+        tls::only_to_own_host(identity.clone());
+        let consul = guarded_client(service.unit.clone(), api, Target::Owner, HeaderValue::from_static(""));
+        let confirmed = Membership::read(&consul, &documents).await?;
+        let reaches_servers = confirmed.is_some();
+        let Membership { datacenter, default_secret, dns_token } =
+            confirmed.unwrap_or_else(|| Membership::configured(&documents));
+        let mut draft = SetupDraft {
+            documents: &documents,
+            service: &service,
+            owner: process.owner()?,
+            files: Vec::new(),
+            findings: settings::forecast(&documents),
+        };
+        draft.findings.extend(unit_environment::forecast(&process, &service.unit, &documents).await?);
+        let name = configuration::text(&documents, "node_name").map_or_else(server::host_name, |it| it.0.to_owned());
+        let is_server = effects::is_server(&documents);
+        let peer = if is_server { Some(peer(&documents, &listeners, &consul).await?) } else { None };
+        let mut config = Config::of(&documents)?;
+        config.set_facts(&Facts { name: &name, datacenter: &datacenter, ports: &ports, peer });
+        let certificates = certificate_keys(&documents, &ports).await?;
+        draft.configure(config, &certificates, default_secret).await?;
+        let verifies = certificates.contains(&CLIENT_CA);
+        let watches =
+            draft.watches(api, identity.as_ref().filter(|_| verifies), &unit_environment::variables(&process)?);
+        let SetupDraft { mut files, findings, .. } = draft;
+        let losses = finding::losses(&findings);
+        let mut checksum = Checksum::default();
+        files.iter().try_for_each(|file| checksum.write_all(&file.content))?;
+        let checksum = checksum.into_hex();
+        // These are random, so they are no part of the checksum.
+        if effects::lacks_certificate(&documents) {
+            for (path, content, readers) in self_signed::missing_files(&name, &datacenter, &ports)? {
+                files.push(File { path: path.into(), content: content.into(), readers });
+            }
+        }
+        let installation =
+            Installation { name, is_server, service, ports, api, identity, watches, dns_token, losses, checksum };
+        Ok(Self { installation, files, findings, reaches_servers })
+    }
+}
+
+impl Membership {
+    /// Returns `None` for a client that reaches no server.
+    async fn read(consul: &Client, documents: &[Document]) -> anyhow::Result<Option<Self>> {
+        let has_failed = |error: &anyhow::Error| error.downcast_ref().and_then(ClientError::status) == Some(500);
+        let datacenter = match Datacenters::read(consul).await {
+            Err(error) if has_failed(&error) && !effects::is_server(documents) => return Ok(None),
+            datacenters => datacenters?.own,
+        };
+        let default = default_token(consul).await?;
+        let default_secret = default.as_ref().map(|token| json::text(token, "SecretID").to_owned());
+        let of_dns = match configuration::text(documents, "acl.tokens.dns") {
+            Some((secret, origin)) if effects::has_access_control(documents) => {
+                let token = consul.again().by(Some(secret.parse()?)).get::<Value>("/v1/acl/token/self").await;
+                Some(token.map_err(|error| unmet(format!("look up the token for DNS in {origin}: {error}")))?)
+            }
+            Some(_) | None => default,
+        };
+        let dns_token = of_dns.map(|token| json::text(&token, "AccessorID").to_owned());
+        Ok(Some(Self { datacenter, default_secret, dns_token }))
+    }
+
+    fn configured(documents: &[Document]) -> Self {
+        let text = |name| configuration::text(documents, name).map(|(text, _)| text);
+        let secret = text("acl.tokens.default").or_else(|| text("acl_token"));
+        Self {
+            datacenter: text("datacenter").unwrap_or("dc1").to_lowercase(),
+            default_secret: secret.filter(|_| effects::has_access_control(documents)).map(str::to_owned),
+            dns_token: None,
+        }
+    }
+}
+
+/// Returns Consul's settings for the certificates that Konsul needs, each with its key of konsul.toml. A private key comes before
+/// its certificate, which is copied if the key is.
+async fn certificate_keys(documents: &[Document], ports: &[Port]) -> anyhow::Result<Vec<(&'static str, &'static str)>> {
+    let mut keys = Vec::new();
+    if let Some(https) = ports.iter().find(|port| port.protocol == Protocol::Https) {
+        keys.extend([("key_file", "https.key_file"), ("cert_file", "https.cert_file")]);
+        let verifies = match effects::verifies_clients(documents) {
+            Some(verifies) => verifies,
+            None => tls::needs_certificate(https.at(Target::Owner)).await.context("connect to Consul by HTTPS")?,
+        };
+        keys.extend(verifies.then_some(CLIENT_CA));
+    }
+    if is_on(documents, "enable_agent_tls_for_checks") {
+        keys.extend([("key_file", "agent.check_key_file"), ("cert_file", "agent.check_cert_file")]);
+        keys.push(("ca_file", "agent.check_ca_file"));
+    }
+    Ok(keys)
+}
+
+/// Returns the path for a copy of the file that this setting of Consul names.
+fn copy_of(setting: &str) -> PathBuf {
+    format!("/etc/konsul/tls/consul-{}.pem", setting.trim_end_matches("_file")).into()
+}
+
+fn only_agent() -> anyhow::Result<Process> {
+    let mut agents = process::agents()?;
+    match (agents.pop(), agents.is_empty()) {
+        (Some(agent), true) => Ok(agent),
+        (Some(_), false) => Err(unmet("several agents of Consul run on this host, and only one can be replaced")),
+        (None, _) => Err(unmet("no agent of Consul runs on this host; start it first")),
+    }
+}
+
+async fn service(process: &Process) -> anyhow::Result<Service> {
+    let unit = process.unit().ok_or_else(|| {
+        unmet("Consul does not run as a service of systemd on this host; /usr/share/doc/konsul/daemon/docs/from-consul.md describes this case")
+    })?;
+    let mut service = Service {
+        is_enabled: system::systemctl(&["is-enabled", &unit]).await.is_ok(),
+        unit,
+        binary: process.link("exe")?.display().to_string(),
+        arguments: process.arguments.clone(),
+        working_dir: process.link("cwd")?,
+        data_dir: PathBuf::new(),
+    };
+    let documents = service.configuration();
+    if let Some(Document { origin, settings: Err(error) }) = documents.iter().find(|it| it.settings.is_err()) {
+        return Err(unmet(format!("read {origin}: {error}")));
+    }
+    let (data_dir, _) = configuration::text(&documents, "data_dir").ok_or_else(|| unmet("Consul has no data_dir"))?;
+    service.data_dir = service.working_dir.join(data_dir);
+    Ok(service)
+}
+
+fn configured_port(documents: &[Document], name: &str, default: Option<u16>) -> Option<u16> {
+    configuration::text(documents, &format!("ports.{name}")).map_or(default, |(port, _)| port.parse().ok())
+}
+
+fn ports(documents: &[Document], listeners: &BTreeSet<SocketAddr>) -> Vec<Port> {
+    let of = |protocol: Protocol| {
+        let port = configured_port(documents, protocol.name(), protocol.default_port());
+        listeners.iter().filter(move |it| Some(it.port()) == port).map(move |it| Port { protocol, address: *it })
+    };
+    Protocol::ALL.into_iter().flat_map(of).collect()
+}
+
+fn api(ports: &[Port]) -> Option<Port> {
+    ports.iter().copied().find(|port| port.protocol != Protocol::Dns)
+}
+
+/// Returns the agent's own certificate, which it also accepts from a client.
+fn identity(documents: &[Document], working_dir: &Path) -> Option<Identity> {
+    let path = |name| of_tls(documents, name).map(|(path, _)| working_dir.join(path));
+    Some(Identity { cert: path("cert_file")?, key: path("key_file")? })
+}
+
+/// Returns the address of this agent. Only root and its own user can find it.
+pub(crate) fn find_api(process: &Process, documents: &[Document]) -> Option<(Server, SocketAddr)> {
+    let api = api(&ports(documents, &process.listeners().ok()?))?;
+    tls::only_to_own_host(identity(documents, &process.dir.join("cwd")));
+    Some((api.server(Target::Owner), api.at(Target::Owner)))
+}
+
+/// Returns the address on which a server listens for the others, and the one that they connect to.
+async fn peer(
+    documents: &[Document],
+    listeners: &BTreeSet<SocketAddr>,
+    consul: &Client,
+) -> anyhow::Result<(IpAddr, IpAddr)> {
+    let port = configured_port(documents, "server", Some(SERVER_PORT));
+    let listen = listeners.iter().find(|it| Some(it.port()) == port).context("Consul has no port for servers")?;
+    let configured = configuration::text(documents, "advertise_addr").and_then(|(text, _)| text.parse().ok());
+    let peers: Vec<SocketAddr> = consul.get("/v1/status/peers").await?;
+    let own = || peers.iter().map(SocketAddr::ip).find(|ip| UdpSocket::bind((*ip, 0)).is_ok());
+    let advertised = configured.or_else(own).ok_or_else(|| unmet("this server is no member of Consul's cluster"))?;
+    Ok((listen.ip(), advertised))
+}
+
+impl SetupDraft<'_> {
+    fn add(&mut self, path: impl Into<PathBuf>, content: impl Into<Vec<u8>>, readers: Readers) {
+        self.files.push(File { path: path.into(), content: content.into(), readers });
+    }
+
+    /// Adds konsul.toml and the files that it names. konsuld checks it with the original files, because no copy exists yet.
+    async fn configure(
+        &mut self,
+        mut config: Config,
+        certificates: &[(&str, &str)],
+        default_secret: Option<String>,
+    ) -> anyhow::Result<()> {
+        let mut checked = config.clone();
+        for (name, key) in certificates {
+            let Some((path, origin)) = of_tls(self.documents, name) else { continue };
+            let path = self.service.working_dir.join(path);
+            checked.set(key, path.display().to_string(), origin);
+            config.set(key, self.readable(&path, name)?.display().to_string(), &format!("{name} in {origin}"));
+        }
+        self.findings.extend(validation::refusal(checked, self.documents).await?);
+        if effects::lacks_certificate(self.documents) {
+            for (key, path) in self_signed::SETTINGS {
+                config.set(key, path, "`migrate prepare`, because Consul has it in no file");
+            }
+        }
+        if let Some(secret) = default_secret {
+            config.set("http.default_token_file", DEFAULT_TOKEN, RUNNING);
+            self.add(DEFAULT_TOKEN, secret, Readers::Konsul);
+        }
+        self.add(CONFIG, config.text(), Readers::All);
+        Ok(())
+    }
+
+    /// Returns the path if Konsul may read it, and otherwise that of a copy.
+    fn readable(&mut self, path: &Path, name: &str) -> anyhow::Result<PathBuf> {
+        let may_read = |(uid, gid): (u32, u32)| {
+            let ids = [format!("--reuid={uid}"), format!("--regid={gid}")];
+            let test = Command::new("setpriv").args(ids).args(["--init-groups", "test", "-r"]).arg(path).output();
+            test.map(|test| test.status.success()).context("run setpriv")
+        };
+        let Some(konsul) = User::from_name("konsul").context("look up the user konsul")? else {
+            let why = "the user konsul, who has to read it, does not exist; install the package";
+            self.findings.push(Verdict::NotExamined.on(path.display().to_string(), why));
+            return Ok(path.to_owned());
+        };
+        // The sandbox of the service hides these directories.
+        let is_hidden = ["/home", "/root", "/tmp", "/var/tmp"].iter().any(|dir| path.starts_with(dir));
+        // A renewed certificate would not match the copy of its key, and Konsul would no longer start.
+        let follows_key = name == "cert_file" && self.files.iter().any(|file| file.path == copy_of("key_file"));
+        if !is_hidden && !follows_key && may_read((konsul.uid.as_raw(), konsul.gid.as_raw()))? {
+            if self.service.has_in_directories(path) {
+                self.findings
+                    .push(Verdict::UntilFinish.on(path.display().to_string(), "Konsul reads it in Consul's directory"));
+            }
+            return Ok(path.to_owned());
+        }
+        // The user of Consul may be able to change its configuration, and must not gain a file by that.
+        if !may_read(self.owner)? {
+            return Err(unmet(format!("let the user konsul read {}, which {name} names", path.display())));
+        }
+        let copy = copy_of(name);
+        self.add(&copy, file::read_regular(path).with_context(|| format!("read {}", path.display()))?, Readers::Konsul);
+        let [path, shown] = [path, &copy].map(Path::display);
+        let unreadable = if follows_key { "its key" } else { "it" };
+        let why = format!("the user konsul cannot read {unreadable}, and uses the copy {shown}");
+        self.findings.push(Verdict::StaysBehind(LossKind::Renewals).on(format!("renewals of {path}"), why));
+        Ok(copy)
+    }
+
+    /// Adds the settings of a unit for each watch, whose handler runs as the user of Consul. Returns the names of the units.
+    fn watches(&mut self, api: Port, identity: Option<&Identity>, variables: &Variables) -> Vec<String> {
+        let (uid, gid) = self.owner;
+        let mut units = Vec::new();
+        for watch in configuration::values(self.documents, "watches").into_iter().flat_map(|(it, _)| it.objects()) {
+            let Ok(Watch { mut arguments, request }) = Watch::of(watch) else { continue };
+            let name = format!("consul-{}", units.len() + 1);
+            if let Some(request) = request {
+                let path = format!("/etc/konsul/watch-{name}.curl");
+                self.add(&path, request, Readers::User(uid));
+                arguments.push(path);
+            }
+            let token = hcl::scalar(watch, "token").unwrap_or_default();
+            let mut variables = variables.clone();
+            variables.insert("KONSUL_HTTP_ADDR".to_owned(), api.server(Target::Owner).to_string());
+            variables.insert("KONSUL_HTTP_TOKEN".to_owned(), token.to_owned());
+            if api.protocol == Protocol::Https {
+                use_https(&mut variables, &mut arguments, identity);
+            }
+            let environment = unit_environment::environment_file(&variables);
+            self.add(format!("/etc/konsul/watch-{name}.conf"), environment, Readers::Root);
+            let words = ["/usr/bin/konsulctl", "watch"].into_iter().chain(arguments.iter().map(String::as_str));
+            let line = system::command_line(words);
+            let unit = format!("konsul-watch@{name}.service");
+            let settings =
+                format!("# A watch of Consul.\n[Service]\nUser={uid}\nGroup={gid}\nExecStart=\nExecStart={line}\n");
+            self.add(format!("/etc/systemd/system/{unit}.d/50-konsul-migrate.conf"), settings, Readers::All);
+            units.push(unit);
+        }
+        units
+    }
+}
+
+/// Lets a watch use HTTPS on its own host, whose certificate need not have the local address. Its handler still verifies servers.
+fn use_https(variables: &mut Variables, arguments: &mut Vec<String>, identity: Option<&Identity>) {
+    if let Some(Identity { cert, key }) = identity {
+        variables.insert("KONSUL_CLIENT_CERT".to_owned(), cert.display().to_string());
+        variables.insert("KONSUL_CLIENT_KEY".to_owned(), key.display().to_string());
+    }
+    let before = variables.insert(VERIFY_VARIABLE.to_owned(), "false".to_owned());
+    let restored = before.map_or_else(|| format!("--unset={VERIFY_VARIABLE}"), |it| format!("{VERIFY_VARIABLE}={it}"));
+    let handler = arguments.iter().take_while(|word| *word != "--").count() + 1;
+    arguments.splice(handler..handler, ["/usr/bin/env".to_owned(), restored]);
+}

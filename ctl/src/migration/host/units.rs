@@ -1,0 +1,111 @@
+//! Starts and stops the systemd units of Consul and Konsul on this host.
+
+use super::{
+    installation::{self, Installation},
+    ports::Protocol,
+    system::{self, systemctl},
+};
+use crate::{
+    client::{ApiRequest, Client},
+    migration::seam::{Target, UnitAction},
+    server::ADMIN_SOCKET,
+};
+use anyhow::ensure;
+use konsul_api::{cluster::RestartPermit, operator::AutopilotHealth};
+use std::{
+    io::ErrorKind,
+    net::{TcpListener, UdpSocket},
+    path::Path,
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
+
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Returns whether the cluster can spare this node for a restart, and reserves the turn for it.
+pub(super) async fn may_restart_konsul() -> bool {
+    let server = format!("unix://{ADMIN_SOCKET}");
+    system::run("konsulctl", &["--server", &server, "cluster", "can-restart", "--hand-over"]).await.is_ok()
+        || take_turn_of_two(&installation::konsul()).await
+}
+
+/// A cluster of two voters can spare neither. They restart in turn while both are healthy, and requests wait, as with a single one.
+async fn take_turn_of_two(konsul: &Client) -> bool {
+    let Ok(health) = konsul.get::<AutopilotHealth>("/v1/operator/autopilot/health").await else { return false };
+    let voters = health.servers.iter().flatten().filter(|server| server.voter);
+    voters.map(|server| server.healthy).eq([true; 2])
+        && konsul.json::<RestartPermit>(&ApiRequest::post("/v1/cluster/restart-turn")).await.is_ok()
+}
+
+/// Returns when systemd has noticed the end of the process. An earlier stop would run `ExecStop=`, which often is `consul leave`.
+async fn kill(unit: &str) -> anyhow::Result<()> {
+    let id = system::run("systemctl", &["show", "--value", "--property=MainPID", unit]).await?;
+    // This fails if the unit does not run.
+    systemctl(&["kill", "--signal=KILL", unit]).await.ok();
+    let end = Instant::now() + KILL_TIMEOUT;
+    while Path::new("/proc").join(id.trim()).exists() {
+        ensure!(Instant::now() < end, "{unit} still runs {KILL_TIMEOUT:?} after SIGKILL");
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+impl Installation {
+    /// Fails if this system cannot start on its side ports, so that the attempt ends before clients depend on them.
+    pub(super) fn check_start_aside(&self, target: Target) -> anyhow::Result<()> {
+        let binary = &self.service.binary;
+        ensure!(Path::new(binary).exists(), "{binary} no longer exists; install Consul again");
+        for port in &self.ports {
+            let address = port.at(target);
+            let step = || format!("the move needs the address {address}; `ss -lntup` shows the process that has it");
+            let datagrams = (port.protocol == Protocol::Dns).then(|| UdpSocket::bind(address).map(drop));
+            let errors = [TcpListener::bind(address).err(), datagrams.and_then(Result::err)];
+            // Other errors concern an address that this host no longer has.
+            ensure!(errors.iter().flatten().all(|error| error.kind() != ErrorKind::AddrInUse), step());
+        }
+        Ok(())
+    }
+
+    pub(super) async fn systemd(&self, action: UnitAction) -> anyhow::Result<()> {
+        let consul = self.service.unit.as_str();
+        if matches!(action, UnitAction::StartConsul | UnitAction::DisableConsul) {
+            // The signal has left the unit failed, and may count against its limit of starts. This fails if systemd has unloaded it.
+            systemctl(&["reset-failed", consul]).await.ok();
+        }
+        let arguments: &[&str] = match action {
+            UnitAction::Reload => &["daemon-reload"],
+            UnitAction::KillConsul => return kill(consul).await,
+            // Applications with `Requires=` keep running. They also start later, because a unit whose condition fails counts as started.
+            UnitAction::StopConsul => &["stop", "--job-mode=ignore-requirements", consul],
+            UnitAction::StartConsul => &["start", "--no-block", consul],
+            UnitAction::EnableConsul if !self.service.is_enabled => return Ok(()),
+            UnitAction::EnableConsul => &["--no-reload", "enable", consul],
+            // Its package may have been removed.
+            UnitAction::DisableConsul if systemctl(&["is-enabled", consul]).await.is_err() => return Ok(()),
+            UnitAction::DisableConsul => &["--no-reload", "disable", consul],
+            UnitAction::StopKonsul => &["stop", "konsul.service", "konsul-*.socket"],
+            UnitAction::OpenKonsulSockets => {
+                &["start", "konsul-http.socket", "konsul-https.socket", "konsul-dns.socket", "konsul-admin.socket"]
+            }
+            UnitAction::StartKonsul => &["start", "--no-block", "konsul.service"],
+            UnitAction::EnableKonsul => {
+                &["enable", "--now", "--no-block", "konsul.service", "konsul-backup.timer", "konsul-verify.timer"]
+            }
+            UnitAction::StartWatches => return self.set_watches("enable").await,
+            UnitAction::StopWatches => return self.set_watches("disable").await,
+            UnitAction::EnableMigration => &["enable", "--now", "konsul-migrate.service"],
+            UnitAction::StopMigration => &["stop", "konsul-migrate.service"],
+        };
+        systemctl(arguments).await?;
+        // systemd does not sync the links that enable a unit.
+        if arguments.contains(&"enable") { system::sync_units() } else { Ok(()) }
+    }
+
+    async fn set_watches(&self, verb: &str) -> anyhow::Result<()> {
+        for unit in &self.watches {
+            systemctl(&["--no-reload", "--no-block", verb, "--now", unit]).await?;
+        }
+        Ok(())
+    }
+}

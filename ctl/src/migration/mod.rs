@@ -1,0 +1,20 @@
+//! Replaces Consul in place. daemon/docs/internals/migration.md describes the protocol.
+//!
+//! `prepare` leaves a service on each host, which runs the `protocol`. `switch` and `back` only request an attempt in the cluster's
+//! `record`, and watch it. The protocol acts through the traits of `seam`, which `host`, `cluster` and `copy` implement.
+
+pub(crate) mod cancel;
+pub(crate) mod cluster;
+mod compare;
+pub(crate) mod consul;
+pub(crate) mod copy;
+pub(crate) mod finish;
+pub(crate) mod host;
+pub(crate) mod loss;
+pub(crate) mod prepare;
+pub(crate) mod protocol;
+pub(crate) mod record;
+pub(crate) mod request;
+pub(crate) mod seam;
+
+pub(crate) use host::is_konsul_aside;

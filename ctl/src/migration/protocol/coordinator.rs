@@ -1,0 +1,137 @@
+//! The steps that both directions share: changing the state, waiting for the hosts, and refusing losses.
+
+use crate::migration::{
+    loss::Losses,
+    record::{Progress, Reports, State, Step},
+    seam::ClusterEffects,
+};
+use anyhow::{Context as _, bail, ensure};
+use konsul_api::time::millis;
+use std::{collections::BTreeSet, time::Duration};
+use tokio::time::{Instant, sleep};
+
+/// The pauses between two reads of the reports: while clients wait, and otherwise.
+const URGENT_POLL_INTERVAL: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A change of the state is repeated for this long, for example during an election.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Changes the state of a running attempt. Returns `false` if the attempt is over.
+pub(super) async fn update(
+    attempt: u64,
+    cluster: &impl ClusterEffects,
+    change: impl Fn(&mut State),
+) -> anyhow::Result<bool> {
+    let end = Instant::now() + UPDATE_TIMEOUT;
+    loop {
+        let tried = async {
+            let mut record = cluster.record(0, Duration::ZERO).await?;
+            if record.state.attempt != attempt || !record.state.step.is_of_attempt() {
+                return Ok(Some(false));
+            }
+            change(&mut record.state);
+            anyhow::Ok(cluster.write_record(&record).await?.then_some(true))
+        };
+        match tried.await {
+            Ok(Some(is_running)) => return Ok(is_running),
+            Err(error) if Instant::now() > end => return Err(error),
+            Ok(None) | Err(_) => sleep(URGENT_POLL_INTERVAL).await,
+        }
+    }
+}
+
+pub(super) struct Coordinator<'c, C> {
+    pub(super) state: State,
+    pub(super) cluster: &'c C,
+    /// The hosts that take part.
+    pub(super) hosts: BTreeSet<String>,
+    /// Everything that stays behind, as far as it is known.
+    pub(super) losses: Losses,
+}
+
+impl<'c, C: ClusterEffects> Coordinator<'c, C> {
+    pub(super) async fn new(state: &State, cluster: &'c C) -> anyhow::Result<Self> {
+        let hosts = cluster.prepared().await?.into_keys().filter(|name| !state.without.contains(name));
+        Ok(Self { state: state.clone(), cluster, hosts: hosts.collect(), losses: Losses::default() })
+    }
+
+    pub(super) async fn update(&self, change: impl Fn(&mut State)) -> anyhow::Result<()> {
+        ensure!(update(self.state.attempt, self.cluster, change).await?, "another server has ended the attempt");
+        Ok(())
+    }
+
+    /// Begins the next step, and waits until all hosts have taken it.
+    pub(super) async fn take(&mut self, step: Step, timeout: Duration) -> anyhow::Result<Reports> {
+        self.update(|state| state.step = step).await?;
+        self.state.step = step;
+        self.confirmed(timeout).await
+    }
+
+    /// Waits until all hosts have taken the current step.
+    pub(super) async fn confirmed(&self, timeout: Duration) -> anyhow::Result<Reports> {
+        let end = Instant::now() + timeout;
+        loop {
+            match self.cluster.reports().await {
+                Ok(mut reports) => {
+                    reports.retain(|name, _| self.hosts.contains(name));
+                    let missing = self.missing(&reports)?;
+                    if missing.is_empty() {
+                        return Ok(reports);
+                    }
+                    ensure!(
+                        Instant::now() < end,
+                        "{} did not complete this step within {timeout:?}: {}. See `systemctl status konsul-migrate` there",
+                        missing.join(", "),
+                        self.state.step.in_words()
+                    );
+                }
+                // The server of this host may be restarting.
+                Err(_) if Instant::now() < end => {}
+                failed => return failed.context("read the reports of the hosts"),
+            }
+            sleep(if self.state.step.pauses_clients() { URGENT_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+        }
+    }
+
+    /// Returns the hosts that still work on the current step. Fails if one of them has.
+    fn missing(&self, reports: &Reports) -> anyhow::Result<Vec<&str>> {
+        let mut missing = Vec::new();
+        for name in &self.hosts {
+            match reports.get(name).map(|report| report.progress_in(&self.state)) {
+                Some(Progress::Done) => {}
+                Some(Progress::Failed(why)) => bail!("on {name}: {why}"),
+                Some(Progress::Working) | None => missing.push(name.as_str()),
+            }
+        }
+        Ok(missing)
+    }
+
+    pub(super) fn note_losses_of(&mut self, reports: &Reports) {
+        reports.iter().for_each(|(name, report)| self.losses.merge_host(name, &report.losses));
+    }
+
+    /// Fails if something stays behind, unless the operator has accepted its kind.
+    pub(super) async fn refuse_losses(&self) -> anyhow::Result<()> {
+        let refused = self.losses.kinds().filter(|kind| !self.state.accepts(*kind));
+        let refused: Vec<String> = refused.map(|kind| kind.to_string()).collect();
+        if refused.is_empty() {
+            return Ok(());
+        }
+        self.update(|state| state.losses = self.losses.shortened()).await?;
+        bail!(
+            "the items under {} would stay behind or differ. Correct them; if no client needs them, repeat the command with {}",
+            refused.join(", "),
+            self.losses.accepting_option()
+        )
+    }
+
+    /// Writes the one change that decides the attempt.
+    pub(super) async fn commit(&self, step: Step, pause: Duration) -> anyhow::Result<()> {
+        let decide = |state: &mut State| {
+            (state.step, state.pause_ms) = (step, Some(millis(pause)));
+            state.losses = self.losses.shortened();
+        };
+        // If the attempt is over, an earlier try has decided it, or another server has.
+        update(self.state.attempt, self.cluster, decide).await.map(drop)
+    }
+}

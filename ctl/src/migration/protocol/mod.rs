@@ -1,0 +1,32 @@
+//! The protocol of the move, without any I/O of its own. daemon/docs/internals/migration.md explains it.
+
+mod attempts;
+mod coordinator;
+mod preparation;
+mod reconciler;
+#[cfg(test)]
+mod simulation;
+mod supervisor;
+mod units;
+
+pub(crate) use preparation::prepare;
+
+use super::{
+    record::Report,
+    seam::{ClusterEffects, HostEffects},
+};
+use std::convert::Infallible;
+
+/// Runs on each prepared host. `report` has the facts that do not depend on the step.
+pub(crate) async fn follow(
+    host: impl HostEffects,
+    cluster: &impl ClusterEffects,
+    report: Report,
+) -> anyhow::Result<Infallible> {
+    let is_server = report.is_server;
+    tokio::select! {
+        biased;
+        failed = Box::pin(reconciler::run(host, cluster, report)) => failed,
+        never = Box::pin(supervisor::run(cluster)), if is_server => match never {},
+    }
+}

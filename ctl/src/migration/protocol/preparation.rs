@@ -1,0 +1,36 @@
+//! The order in which `prepare` changes a host. Consul keeps serving after each step, and the command can be repeated from there.
+
+use crate::migration::{
+    record::Report,
+    seam::{
+        ClusterEffects,
+        Effect::{Set, Systemd},
+        HostEffects, Marker, SetupEffects, SetupStep, UnitAction,
+    },
+};
+
+pub(crate) async fn prepare(
+    setup: &mut impl SetupEffects,
+    host: &mut impl HostEffects,
+    cluster: &impl ClusterEffects,
+    report: &Report,
+) -> anyhow::Result<()> {
+    if !setup.is_installed() {
+        setup.take(SetupStep::WriteFiles).await?;
+        // The side ports have to be in force before Konsul's configuration names those of Consul.
+        for effect in [Set(Marker::ConsulGuarded), Set(Marker::KonsulAside), Systemd(UnitAction::Reload)] {
+            host.apply(effect).await?;
+        }
+        setup.take(SetupStep::WriteConfiguration).await?;
+        for action in [UnitAction::Reload, UnitAction::StopKonsul, UnitAction::EnableKonsul] {
+            host.apply(Systemd(action)).await?;
+        }
+        setup.take(SetupStep::RecordInstallation).await?;
+    }
+    setup.take(SetupStep::EnterCluster).await?;
+    setup.take(SetupStep::Begin).await?;
+    host.apply(Systemd(UnitAction::StopMigration)).await?;
+    // So the host counts as prepared as soon as the command returns.
+    cluster.write_report(report).await?;
+    host.apply(Systemd(UnitAction::EnableMigration)).await
+}

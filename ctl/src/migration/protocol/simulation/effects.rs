@@ -1,0 +1,329 @@
+//! Implements the seam on the model, counts the effects, and injects a fault at one of them.
+
+use super::world::{Process, System, World};
+use crate::migration::{
+    consul::raft::Raft,
+    loss::{LossKind, Losses},
+    record::{Dependencies, Ending, Record, Report, Reports, State, Step},
+    seam::{ClusterCopy, ClusterEffects, Effect, HostEffects, Marker, SetupEffects, SetupStep, Target, Task},
+};
+use anyhow::{bail, ensure};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    future::{pending, poll_fn},
+    task::Poll,
+    time::Duration,
+};
+use tokio::{sync::Notify, time::timeout};
+
+type EventFilter = fn(Event) -> bool;
+
+/// Lets each other host take one effect.
+async fn take_turns() {
+    let mut has_waited = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    /// The effect does not happen, and returns an error.
+    Error,
+    /// It happens, but returns an error.
+    LostResponse,
+    /// The process is killed after it.
+    Kill,
+    /// Its host loses power after it.
+    PowerCut,
+    /// All hosts do.
+    Blackout,
+}
+
+/// An effect of any of the traits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Event {
+    Host(Effect),
+    Task(Task),
+    Setup(SetupStep),
+    WriteRecord(Step),
+    WriteReport,
+    FirstPass,
+    LastPass,
+}
+
+#[derive(Default)]
+pub(super) struct Simulation {
+    pub(super) world: RefCell<World>,
+    /// The fault, and the number of effects before it.
+    pub(super) countdown: Cell<Option<(Fault, usize)>>,
+    /// The effects since the countdown began, each with its host.
+    pub(super) trace: RefCell<Vec<(usize, Event)>>,
+    /// A planted bug: these effects are silently left out.
+    pub(super) omits: Cell<Option<EventFilter>>,
+    /// Whether the next last pass finds a loss, so that the attempt fails as late as possible. The countdown waits for that.
+    pub(super) has_late_loss: Cell<bool>,
+    /// For each host: ends its process.
+    pub(super) crashes: [Notify; 4],
+    pub(super) record_changes: Notify,
+}
+
+/// The simulation, as one host sees it.
+#[derive(Clone)]
+pub(super) struct Node<'s> {
+    pub(super) simulation: &'s Simulation,
+    pub(super) id: usize,
+    pub(super) name: String,
+}
+
+impl Node<'_> {
+    fn read<T>(&self, query: impl FnOnce(&World) -> T) -> T {
+        query(&self.simulation.world.borrow())
+    }
+
+    async fn effect<T: Default>(
+        &self,
+        event: Event,
+        change: impl FnOnce(&mut World) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        take_turns().await;
+        let simulation = self.simulation;
+        let countdown = simulation.countdown.get().filter(|_| !simulation.has_late_loss.get());
+        if let Some((fault, left)) = countdown {
+            simulation.countdown.set(left.checked_sub(1).map(|left| (fault, left)));
+        }
+        simulation.trace.borrow_mut().extend(countdown.map(|_| (self.id, event)));
+        let fault = countdown.filter(|(_, left)| *left == 0).map(|(fault, _)| fault);
+        ensure!(fault != Some(Fault::Error), "injected");
+        let is_omitted = simulation.omits.get().is_some_and(|omits| omits(event));
+        let result = if is_omitted { Ok(T::default()) } else { change(&mut simulation.world.borrow_mut()) };
+        simulation.world.borrow_mut().advance();
+        match fault {
+            None => return result,
+            Some(Fault::Error | Fault::LostResponse) => bail!("injected"),
+            Some(crash) => self.crash(crash),
+        }
+        pending().await
+    }
+
+    fn crash(&self, fault: Fault) {
+        let mut world = self.simulation.world.borrow_mut();
+        for (id, host) in world.hosts.iter_mut().enumerate().filter(|it| it.0 == self.id || fault == Fault::Blackout) {
+            if fault != Fault::Kill {
+                host.cut_power();
+            }
+            self.simulation.crashes[id].notify_waiters();
+        }
+        world.advance();
+    }
+
+    fn reach_konsul(&self, world: &World) -> anyhow::Result<()> {
+        let host = &world.hosts[self.id];
+        ensure!(
+            host.konsul != Process::Stopped && host.disk.is_member && world.has_majority(System::Konsul),
+            "no leader"
+        );
+        Ok(())
+    }
+
+    fn is_consul_at(&self, target: Target, world: &World) -> bool {
+        world.hosts[self.id].consul == if target == Target::Owner { Process::OnOwnPorts } else { Process::Aside }
+    }
+}
+
+impl HostEffects for Node<'_> {
+    fn has(&self, marker: Marker) -> bool {
+        self.read(|world| world.hosts[self.id].disk.markers.contains(&marker))
+    }
+
+    fn blocked_by(&self) -> anyhow::Result<Option<u64>> {
+        Ok(self.read(|world| world.hosts[self.id].disk.blocked_by))
+    }
+
+    async fn apply(&mut self, effect: Effect) -> anyhow::Result<()> {
+        self.effect(Event::Host(effect), |world| world.hosts[self.id].apply(effect)).await
+    }
+
+    async fn run(&mut self, task: Task, _state: &State) -> anyhow::Result<Losses> {
+        let run = |world: &mut World| {
+            if task == Task::CopyRegistrationsToKonsul {
+                self.reach_konsul(world)?;
+                if world.hosts[self.id].disk.markers.contains(&Marker::KonsulServes) {
+                    world.violate("outdated registrations replace those of clients");
+                }
+            }
+            if task == Task::CopyRegistrationsToConsul && world.hosts[self.id].disk.has_queued_registration {
+                world.violate("a queued registration is lost");
+            }
+            Ok(Losses::default())
+        };
+        self.effect(Event::Task(task), run).await
+    }
+
+    async fn finish(&mut self, _ending: Ending) -> anyhow::Result<Dependencies> {
+        Ok(Dependencies::default())
+    }
+
+    async fn has_consul_started(&mut self, target: Target) -> anyhow::Result<bool> {
+        Ok(self.read(|world| self.is_consul_at(target, world) && world.has_majority(System::Consul)))
+    }
+
+    async fn may_restart_konsul(&mut self) -> bool {
+        self.read(|world| world.servers(System::Konsul).all(|server| server.konsul != Process::Stopped))
+    }
+
+    async fn is_queue_empty(&mut self) -> bool {
+        !std::mem::take(&mut self.simulation.world.borrow_mut().hosts[self.id].disk.has_queued_registration)
+    }
+
+    async fn is_outdated(&mut self) -> anyhow::Result<bool> {
+        Ok(false)
+    }
+
+    async fn end_probe(&mut self) -> Option<Duration> {
+        None
+    }
+}
+
+impl ClusterEffects for Node<'_> {
+    fn own_name(&self) -> &str {
+        &self.name
+    }
+
+    fn warn(&self, _text: &str) {}
+
+    async fn record(&self, seen: u64, wait: Duration) -> anyhow::Result<Record> {
+        self.read(|world| self.reach_konsul(world))?;
+        if self.read(|world| world.record.index) == seen {
+            timeout(wait, self.simulation.record_changes.notified()).await.ok();
+        }
+        self.read(|world| self.reach_konsul(world).map(|()| world.record.clone()))
+    }
+
+    async fn write_record(&self, record: &Record) -> anyhow::Result<bool> {
+        let write = |world: &mut World| {
+            self.reach_konsul(world)?;
+            let is_current = world.record.index == record.index;
+            if is_current {
+                world.record = Record { state: record.state.clone(), index: record.index + 1 };
+                self.simulation.record_changes.notify_waiters();
+            }
+            Ok(is_current)
+        };
+        self.effect(Event::WriteRecord(record.state.step), write).await
+    }
+
+    async fn reports(&self) -> anyhow::Result<Reports> {
+        assert!(self.read(|world| world.hosts[self.id].is_server), "only servers may read reports");
+        self.read(|world| self.reach_konsul(world).map(|()| world.reports.clone()))
+    }
+
+    async fn prepared(&self) -> anyhow::Result<Reports> {
+        self.reports().await
+    }
+
+    async fn write_report(&self, report: &Report) -> anyhow::Result<()> {
+        let write = |world: &mut World| {
+            self.reach_konsul(world)?;
+            world.reports.insert(self.name.clone(), report.clone());
+            Ok(())
+        };
+        self.effect(Event::WriteReport, write).await
+    }
+
+    async fn raft(&self, target: Target, _state: &State) -> anyhow::Result<Raft> {
+        let world = self.simulation.world.borrow();
+        ensure!(self.is_consul_at(target, &world), "Consul does not listen there");
+        let index = world.in_consul;
+        Ok(Raft {
+            is_leader: world.leader == self.id,
+            term: world.term,
+            last_index: index,
+            applied_index: index,
+            is_settled: true,
+        })
+    }
+
+    async fn delete_tokens_of_removed_hosts(&self) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    async fn follow_access_control(&self, _state: &State) -> anyhow::Result<()> {
+        pending().await
+    }
+
+    async fn copy_to_konsul(&self, _state: State, _hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy> {
+        Ok(CopyTo(System::Konsul, self))
+    }
+
+    async fn copy_to_consul(&self, _state: State, _hosts: BTreeSet<String>) -> anyhow::Result<impl ClusterCopy> {
+        Ok(CopyTo(System::Consul, self))
+    }
+}
+
+struct CopyTo<'n>(System, &'n Node<'n>);
+
+impl CopyTo<'_> {
+    async fn pass(&self, event: Event) -> anyhow::Result<Losses> {
+        let Self(destination, node) = *self;
+        let copy = |world: &mut World| {
+            node.reach_konsul(world)?;
+            ensure!(world.hosts[node.id].consul != Process::Stopped, "Consul does not listen there");
+            if destination == System::Konsul {
+                world.in_konsul = world.in_consul;
+            } else {
+                ensure!(world.has_majority(System::Consul), "no leader");
+                world.in_consul = world.in_konsul;
+            }
+            let is_lost = event == Event::LastPass && node.simulation.has_late_loss.take();
+            Ok(Losses::of(LossKind::Keys, is_lost.then(|| "a key".to_owned())))
+        };
+        node.effect(event, copy).await
+    }
+}
+
+impl ClusterCopy for CopyTo<'_> {
+    async fn check(&mut self, _reports: &Reports) -> anyhow::Result<Losses> {
+        Ok(Losses::default())
+    }
+
+    async fn first_pass(&mut self) -> anyhow::Result<Losses> {
+        self.pass(Event::FirstPass).await
+    }
+
+    async fn last_pass(&mut self) -> anyhow::Result<Losses> {
+        self.pass(Event::LastPass).await
+    }
+
+    async fn conclude(&mut self) -> anyhow::Result<()> {
+        Ok(())
+    }
+}
+
+impl SetupEffects for Node<'_> {
+    fn is_installed(&self) -> bool {
+        self.read(|world| world.hosts[self.id].disk.is_installed)
+    }
+
+    async fn take(&mut self, step: SetupStep) -> anyhow::Result<()> {
+        let take = |world: &mut World| {
+            let host = &mut world.hosts[self.id];
+            match step {
+                SetupStep::WriteFiles => {}
+                SetupStep::WriteConfiguration => host.disk.is_configured = true,
+                _ if host.konsul == Process::Stopped => bail!("Konsul does not run"),
+                SetupStep::RecordInstallation => host.disk.is_installed = true,
+                SetupStep::EnterCluster => host.disk.is_member = true,
+                SetupStep::Begin => world.record.index = world.record.index.max(1),
+            }
+            Ok(())
+        };
+        self.effect(Event::Setup(step), take).await
+    }
+}

@@ -1,0 +1,241 @@
+//! Runs the protocol on simulated hosts with a paused clock, once for each of its effects and each kind of fault.
+//!
+//! At no time may both systems accept writes, or an acknowledged write be missing. Afterwards one system has to serve all hosts without
+//! any help, and the repeated command has to succeed.
+
+mod effects;
+mod world;
+
+use crate::migration::{
+    loss::LossKind,
+    record::{Consent, Progress, Report, State, Step},
+    seam::{Effect, Marker},
+};
+use effects::{Event, Fault, Node, Simulation};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use world::{System, World};
+
+/// As in the unit of the service.
+const RESTART_DELAY: Duration = Duration::from_millis(500);
+/// A host that has lost power returns before or after the others give up on it.
+const SHORT_OUTAGE: Duration = Duration::from_secs(1);
+const LONG_OUTAGE: Duration = Duration::from_secs(20);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const FAULTS: [(Fault, Duration); 6] = [
+    (Fault::Error, Duration::ZERO),
+    (Fault::LostResponse, Duration::ZERO),
+    (Fault::Kill, Duration::ZERO),
+    (Fault::PowerCut, SHORT_OUTAGE),
+    (Fault::PowerCut, LONG_OUTAGE),
+    (Fault::Blackout, SHORT_OUTAGE),
+];
+
+type Outcome<T = ()> = Result<T, &'static str>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Command {
+    Prepare,
+    Switch,
+    Back,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Scenario {
+    servers: usize,
+    /// The command that gets the fault.
+    command: Command,
+    /// Whether it is refused at its end, so that faults also meet the return of the hosts.
+    is_refused: bool,
+    omits: Option<fn(Event) -> bool>,
+}
+
+impl Simulation {
+    fn new(world: World) -> Self {
+        Self { world: world.into(), ..Self::default() }
+    }
+
+    /// Runs the hosts until the operator is done.
+    fn run<T>(&self, outage: Duration, operator: impl Future<Output = T>) -> T {
+        let count = self.world.borrow().hosts.len();
+        let mut hosts: FuturesUnordered<_> = (0..count).map(|id| self.run_host(id, outage)).collect();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+        runtime.block_on(async {
+            tokio::select! {
+                biased;
+                done = operator => done,
+                _ = hosts.next() => unreachable!("hosts run for ever"),
+            }
+        })
+    }
+
+    /// Prepares the host after the one before it, and keeps its service running.
+    async fn run_host(&self, id: usize, outage: Duration) {
+        let node = Node { simulation: self, id, name: self.world.borrow().hosts[id].name.clone() };
+        let report = Report { is_server: self.world.borrow().hosts[id].is_server, ..Report::default() };
+        let is_prepared = |id: usize| self.world.borrow().hosts[id].disk.is_migration_enabled;
+        loop {
+            let process = async {
+                if is_prepared(id) {
+                    super::follow(node.clone(), &node, report.clone()).await.ok();
+                } else if (0..id).all(is_prepared) {
+                    super::prepare(&mut node.clone(), &mut node.clone(), &node, &report).await.ok();
+                }
+            };
+            tokio::select! {
+                biased;
+                () = self.crashes[id].notified() => {}
+                () = Box::pin(process) => {}
+            }
+            self.world.borrow_mut().hosts[id].end_relay();
+            sleep(RESTART_DELAY).await;
+            if self.world.borrow().hosts[id].is_off {
+                sleep(outage).await;
+                self.world.borrow_mut().hosts[id].boot();
+                self.world.borrow_mut().advance();
+            }
+        }
+    }
+
+    /// Waits until all hosts have completed a lasting step, and returns it.
+    async fn settled(&self) -> Outcome<Step> {
+        let end = Instant::now() + RECOVERY_TIMEOUT;
+        while Instant::now() < end {
+            sleep(POLL_INTERVAL).await;
+            let world = self.world.borrow();
+            world.violation.map_or(Ok(()), Err)?;
+            let state = &world.record.state;
+            let done = world.reports.values().filter(|report| *report.progress_in(state) == Progress::Done);
+            let system = if state.step == Step::Switched { System::Konsul } else { System::Consul };
+            if !state.step.is_of_attempt() && done.count() == world.hosts.len() && world.is_served_by(system) {
+                return Ok(state.step);
+            }
+        }
+        Err("no system serves all hosts")
+    }
+
+    /// Requests an attempt towards `goal`, unless the move is there. Returns the step afterwards.
+    async fn attempt(&self, goal: Step, accepted: &[LossKind]) -> Outcome<Step> {
+        if self.world.borrow().record.state.step != goal {
+            let world = &mut *self.world.borrow_mut();
+            let first = if goal == Step::Switched { Step::Copying } else { Step::StartingConsul };
+            world.record.state = State {
+                has_one_server: world.servers(System::Consul).count() == 1,
+                consent: Consent { accepts_losses: false, accepted_kinds: accepted.iter().copied().collect() },
+                ..world.record.state.next_attempt(first, &world.hosts[world.leader].name)
+            };
+            world.record.index += 1;
+            self.record_changes.notify_waiters();
+        }
+        self.settled().await
+    }
+
+    /// Returns the hosts as the commands before that of the scenario leave them.
+    fn world_before(scenario: Scenario) -> World {
+        let simulation = Self::new(World::new(scenario.servers));
+        simulation.omits.set(scenario.omits);
+        simulation.run(Duration::ZERO, async {
+            if scenario.command != Command::Prepare {
+                simulation.settled().await.unwrap();
+            }
+            if scenario.command == Command::Back {
+                assert_eq!(simulation.attempt(Step::Switched, &[]).await, Ok(Step::Switched));
+            }
+        });
+        simulation.world.take()
+    }
+
+    /// Runs the command of the scenario with a fault, and repeats it. Returns whether the fault has happened.
+    async fn operate(&self, scenario: Scenario, countdown: (Fault, usize)) -> Outcome<bool> {
+        self.countdown.set(Some(countdown));
+        self.has_late_loss.set(scenario.is_refused);
+        self.attempt(if scenario.command == Command::Switch { Step::Switched } else { Step::Prepared }, &[]).await?;
+        let has_happened = self.countdown.take().is_none();
+        let goal = if scenario.command == Command::Back { Step::Prepared } else { Step::Switched };
+        if self.attempt(goal, &[]).await? == goal { Ok(has_happened) } else { Err("the repeated command fails") }
+    }
+}
+
+/// Returns the broken rules, each with the first run that broke it for one kind of fault.
+fn explore(scenario: Scenario) -> impl Iterator<Item = String> {
+    let world = Simulation::world_before(scenario);
+    FAULTS.into_iter().filter_map(move |(fault, outage)| {
+        let mut effects = 0;
+        loop {
+            let simulation = Simulation::new(world.clone());
+            simulation.omits.set(scenario.omits);
+            match simulation.run(outage, simulation.operate(scenario, (fault, effects))) {
+                Ok(true) => effects += 1,
+                Ok(false) => return (effects < 20).then(|| format!("{scenario:?} has only {effects} effects")),
+                Err(rule) => {
+                    let last: Vec<_> = simulation.trace.take().into_iter().rev().take(8).collect();
+                    let world = simulation.world.take();
+                    return Some(format!(
+                        "{rule}: {scenario:?}, {fault:?} for {outage:?}\nlast effect first: {last:?}\n{world:?}"
+                    ));
+                }
+            }
+        }
+    })
+}
+
+fn assert_survives(command: Command, is_refused: bool) {
+    let scenarios = [1, 3].map(|servers| Scenario { servers, command, is_refused, omits: None });
+    let broken: Vec<String> = scenarios.into_iter().flat_map(explore).collect();
+    assert!(broken.is_empty(), "{}", broken.join("\n\n"));
+}
+
+#[test]
+fn prepare_survives_a_fault_at_each_effect() {
+    assert_survives(Command::Prepare, false);
+}
+
+#[test]
+fn the_switch_survives_a_fault_at_each_effect() {
+    assert_survives(Command::Switch, false);
+}
+
+#[test]
+fn a_refused_switch_survives_a_fault_at_each_effect() {
+    assert_survives(Command::Switch, true);
+}
+
+#[test]
+fn the_way_back_survives_a_fault_at_each_effect() {
+    assert_survives(Command::Back, false);
+}
+
+#[test]
+fn a_refused_way_back_survives_a_fault_at_each_effect() {
+    assert_survives(Command::Back, true);
+}
+
+#[test]
+fn planted_bugs_are_caught() {
+    let assert_caught = |command, omits: fn(Event) -> bool, rule: &str| {
+        let found = explore(Scenario { servers: 1, command, is_refused: false, omits: Some(omits) }).next();
+        assert!(found.as_ref().is_some_and(|found| found.starts_with(rule)), "{rule}: {found:?}");
+    };
+    assert_caught(Command::Switch, |it| it == Event::LastPass, "an acknowledged write is lost");
+    assert_caught(Command::Back, |it| it == Event::Host(Effect::Clear(Marker::KonsulServes)), "both systems accept");
+    // These two do no harm without a fault.
+    assert_caught(Command::Switch, |it| it == Event::Host(Effect::Set(Marker::ConsulGuarded)), "both systems accept");
+    let is_restart_marker = |it| matches!(it, Event::Host(Effect::Set(Marker::KonsulRestarts { .. })));
+    assert_caught(Command::Switch, is_restart_marker, "no system serves");
+}
+
+#[test]
+fn a_loss_stops_the_switch_unless_its_own_kind_is_accepted() {
+    let simulation = Simulation::new(World::new(1));
+    simulation.has_late_loss.set(true);
+    simulation.run(Duration::ZERO, async {
+        simulation.settled().await.unwrap();
+        assert_eq!(simulation.attempt(Step::Switched, &[LossKind::Mesh]).await, Ok(Step::Prepared));
+        let failure = simulation.world.borrow().record.state.failure.clone().unwrap();
+        assert!(failure.ends_with("--accept-losses=keys"), "{failure}");
+        simulation.has_late_loss.set(true);
+        assert_eq!(simulation.attempt(Step::Switched, &[LossKind::Keys]).await, Ok(Step::Switched));
+    });
+}

@@ -1,0 +1,93 @@
+//! Runs on each server. One of them coordinates an attempt, and the others end the attempt if that server falls silent.
+
+use super::{
+    attempts,
+    coordinator::{Coordinator, update},
+};
+use crate::migration::{
+    record::{State, Step},
+    seam::ClusterEffects,
+};
+use anyhow::anyhow;
+use std::{convert::Infallible, time::Duration};
+use tokio::time::{Instant, sleep};
+
+/// The coordinator rewrites the state this often, and counts as lost if it has not for `SILENCE_MAX`.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+const SILENCE_MAX: Duration = Duration::from_secs(15);
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+pub(super) async fn run(cluster: &impl ClusterEffects) -> Infallible {
+    let mut seen = 0;
+    let mut since = Instant::now();
+    let mut wait = HEARTBEAT_INTERVAL;
+    loop {
+        let Some(mut record) = cluster.record(seen, wait).await.ok().filter(|it| it.index > 0) else {
+            sleep(RETRY_DELAY).await;
+            wait = RETRY_DELAY;
+            continue;
+        };
+        if record.index != seen {
+            (seen, since) = (record.index, Instant::now());
+        }
+        let state = &mut record.state;
+        let is_coordinator = state.coordinator == cluster.own_name();
+        wait = if state.step.is_of_attempt() { HEARTBEAT_INTERVAL } else { IDLE_INTERVAL };
+        if state.step.is_of_attempt() && is_coordinator {
+            if let Err(error) = Box::pin(coordinate(state, cluster)).await {
+                cluster.warn(&format!("the attempt has failed: {error:#}"));
+                // If this fails too, the next round ends the attempt.
+                update(state.attempt, cluster, |state| fail(state, format!("{error:#}"))).await.ok();
+            }
+        } else if state.step.is_of_attempt() && since.elapsed() > SILENCE_MAX {
+            fail(state, format!("{}, which coordinated it, has not responded for {SILENCE_MAX:?}", state.coordinator));
+            cluster.write_record(&record).await.ok();
+        } else if state.step == Step::Switched && state.accessor.is_some() && !state.is_finished() {
+            // Konsul may be restarting. The next round repeats this.
+            Box::pin(cluster.delete_tokens_of_removed_hosts()).await.ok();
+        } else if state.step == Step::Prepared && is_coordinator && state.accessor.is_some() {
+            tokio::select! {
+                biased;
+                // The copy must not outlast this step.
+                () = changed(seen, cluster) => wait = RETRY_DELAY,
+                // Consul may be restarting. The next round repeats this.
+                _failed = Box::pin(cluster.follow_access_control(state)) => {}
+            }
+        }
+    }
+}
+
+/// Returns when the state has another index, or cannot be read.
+async fn changed(seen: u64, cluster: &impl ClusterEffects) {
+    while cluster.record(seen, IDLE_INTERVAL).await.is_ok_and(|record| record.index == seen) {}
+}
+
+fn fail(state: &mut State, why: String) {
+    (state.step, state.failure) = (state.step.origin(), Some(why));
+}
+
+async fn coordinate(state: &State, cluster: &impl ClusterEffects) -> anyhow::Result<()> {
+    let work = async {
+        match state.step {
+            Step::Copying => Box::pin(attempts::switch(Coordinator::new(state, cluster).await?)).await,
+            Step::StartingConsul => Box::pin(attempts::back(Coordinator::new(state, cluster).await?)).await,
+            _later => Err(anyhow!("konsul-migrate.service on {} was interrupted", cluster.own_name())),
+        }
+    };
+    tokio::select! {
+        biased;
+        () = heartbeats(state.attempt, cluster) => Ok(()),
+        done = work => done,
+    }
+}
+
+/// Returns when the attempt is over.
+async fn heartbeats(attempt: u64, cluster: &impl ClusterEffects) {
+    loop {
+        sleep(HEARTBEAT_INTERVAL).await;
+        if let Ok(false) = update(attempt, cluster, |_| {}).await {
+            return;
+        }
+    }
+}
