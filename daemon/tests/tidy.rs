@@ -5,6 +5,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+#[path = "tidy/konsulctl.rs"]
+mod konsulctl;
 #[path = "tidy/shape.rs"]
 mod shape;
 #[path = "tidy/wings.rs"]
@@ -206,14 +208,14 @@ fn module_path(in_src: &str) -> Vec<String> {
     parts
 }
 
-fn floor_of(module: &str) -> Option<usize> {
-    FLOORS.iter().position(|floor| floor.contains(&module))
-}
-
 /// Returns the modules of konsuld and konsul-replication, without their test modules.
 fn daemon_sources() -> Vec<(Vec<String>, Source)> {
+    modules_in(&["daemon/src/", "daemon/replication/src/"])
+}
+
+fn modules_in(directories: &[&str]) -> Vec<(Vec<String>, Source)> {
     let modules = sources().into_iter().filter_map(|source| {
-        let in_src = ["daemon/src/", "daemon/replication/src/"].iter().find_map(|src| source.path.strip_prefix(src))?;
+        let in_src = directories.iter().find_map(|src| source.path.strip_prefix(src))?;
         let module = module_path(in_src);
         Some((module, source)).filter(|(module, _)| module.last().is_none_or(|last| last != "tests"))
     });
@@ -222,8 +224,13 @@ fn daemon_sources() -> Vec<(Vec<String>, Source)> {
 
 #[test]
 fn imports_run_downward_only() {
+    check_floors(&FLOORS, daemon_sources());
+}
+
+fn check_floors(floors: &[&[&str]], modules: Vec<(Vec<String>, Source)>) {
+    let floor_of = |module: &str| floors.iter().position(|floor| floor.contains(&module));
     let mut wrong = Vec::new();
-    for (module, source) in daemon_sources() {
+    for (module, source) in modules {
         let Some(own) = module.first() else { continue };
         let Some(floor) = floor_of(own) else {
             wrong.push(format!(

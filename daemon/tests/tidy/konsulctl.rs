@@ -1,0 +1,80 @@
+//! Checks the floors of konsulctl, and the border between its commands and the modules below them.
+
+use super::shape::paths;
+use super::{Source, check_floors, line_of, modules_in, words};
+
+/// The modules from the lowest to the highest layer. A module may only use modules of lower layers.
+const FLOORS: [&[&str]; 12] = [
+    &[
+        "checksum",
+        "child",
+        "connection",
+        "difference",
+        "duration",
+        "exit",
+        "hcl",
+        "hint",
+        "journal",
+        "json",
+        "path",
+        "shell",
+        "tls",
+    ],
+    &["backup_conf", "interrupt", "output", "server"],
+    &["file", "global_options"],
+    &["bearer"],
+    &["client"],
+    &["complete", "context"],
+    &["acl", "cluster", "feed", "keys", "precondition", "prompt"],
+    &["apply", "backup", "import", "load_generator", "notification", "waiting"],
+    &["migration"],
+    &["cmd"],
+    &["args"],
+    &["main"],
+];
+/// The modules that do the work of the large commands.
+const ENGINES: [&str; 6] = ["apply", "backup", "import", "load_generator", "migration", "notification"];
+
+fn modules() -> Vec<(Vec<String>, Source)> {
+    modules_in(&["ctl/src/"])
+}
+
+#[test]
+fn imports_run_downward_only() {
+    check_floors(&FLOORS, modules());
+}
+
+#[test]
+fn a_command_uses_no_submodule_of_another_command() {
+    let modules = modules();
+    let mut wrong = Vec::new();
+    for (module, source) in modules.iter().filter(|(module, _)| module[0] == "cmd" && module.len() > 1) {
+        for (import, line) in paths(&source.product, module) {
+            let Some(used) = import.path.get(..3) else { continue };
+            if used[0] == "cmd" && used[1] != module[1] && modules.iter().any(|(known, _)| known == used) {
+                wrong.push(format!("{}:{line}: {}", source.path, used.join("::")));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "move what commands share to a lower floor:\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn arguments_prompts_and_results_stay_in_the_commands() {
+    let mut wrong = Vec::new();
+    for (_, source) in modules().iter().filter(|(module, _)| ENGINES.contains(&module[0].as_str())) {
+        for word in ["Args", "Subcommand", "prompt", "output.result", "context.show"] {
+            let lines = words(&source.product, word).map(|at| line_of(&source.product, at));
+            wrong.extend(lines.map(|line| format!("{}:{line}: {word}", source.path)));
+        }
+    }
+    assert!(wrong.is_empty(), "these belong in ctl/src/cmd:\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn the_commands_have_at_most_half_of_the_lines() {
+    let modules = modules();
+    let all: usize = modules.iter().map(|(_, source)| source.lines).sum();
+    let commands: usize = modules.iter().filter(|(module, _)| module[0] == "cmd").map(|(_, source)| source.lines).sum();
+    assert!((1..=all / 2).contains(&commands), "ctl/src/cmd has {commands} of {all} lines");
+}
