@@ -45,6 +45,7 @@ settings_of() { on "$1" sh -c 'find /etc/konsul /etc/systemd/system /var/lib/kon
   fails_with 3 "only after the switch" migrate 1 finish --yes
   fails_with 2 --yes migrate 2 cancel
   migrate 2 cancel --yes
+  [[ $(on 2 journalctl --unit=konsul.service) != *"'stop-post' timed out"* ]]
   migrate 2 prepare - <<<"$token"
   migrate 2 prepare - <<<"$token"
   migrate 1 cancel --yes
