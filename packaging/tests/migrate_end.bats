@@ -118,6 +118,10 @@ settings_of() { on "$1" sh -c 'find /etc/konsul /etc/systemd/system /var/lib/kon
   [[ $status -eq 0 && $output == *"n2, /etc/consul.d/check"*"n1, /etc/consul.d/dc1-server"*app.service*"runs as consul"*"handler runs"*"no way back"* ]]
   fails_with 2 --yes migrate 1 finish
   fails_with 3 "on a server" migrate 2 finish --yes
+  put_file 2 /etc/consul.d/secret.hcl 0600 <<<'service { name = "secret" prot = 1 }'
+  fails_with 3 "on n2: Consul does not start" migrate 1 back
+  on 2 rm /etc/consul.d/secret.hcl
+  wait_until "the hosts have returned" 60 all_hosts_are switched
   migrate 1 back
   on 2 systemctl is-active app.service
   migrate 2 prepare

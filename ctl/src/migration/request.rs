@@ -103,8 +103,9 @@ pub(crate) async fn check_hosts(
     }
     refuse(format!(
         "these hosts are not prepared: {}. Their clients would be left without Consul. Run `sudo konsulctl migrate prepare \
-         -` there, or accept that with --without",
-        missing.join(", ")
+         -` there, or {}",
+        missing.join(", "),
+        if servers.len() > 1 { "accept that with --without" } else { "remove them from Consul" }
     ))
 }
 

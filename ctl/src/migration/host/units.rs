@@ -10,7 +10,7 @@ use crate::{
     migration::seam::{Target, UnitAction},
     server::ADMIN_SOCKET,
 };
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use konsul_api::{cluster::RestartPermit, operator::AutopilotHealth};
 use std::{
     io::ErrorKind,
@@ -20,6 +20,8 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
+/// The report of a host has a limited size.
+const MESSAGES_CHARS_MAX: usize = 2000;
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -65,6 +67,16 @@ impl Installation {
             ensure!(errors.iter().flatten().all(|error| error.kind() != ErrorKind::AddrInUse), step());
         }
         Ok(())
+    }
+
+    /// Fails with the last messages of Consul if it has exited with an error.
+    pub(super) async fn check_consul_has_not_failed(&self) -> anyhow::Result<()> {
+        let unit = &self.service.unit;
+        if systemctl(&["is-failed", unit]).await.is_err() {
+            return Ok(());
+        }
+        let messages = system::run("journalctl", &["--output=cat", "--lines=8", "--unit", unit]).await?;
+        bail!("Consul does not start:\n{}", messages.trim().chars().take(MESSAGES_CHARS_MAX).collect::<String>())
     }
 
     pub(super) async fn systemd(&self, action: UnitAction) -> anyhow::Result<()> {

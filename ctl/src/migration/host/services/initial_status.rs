@@ -210,11 +210,14 @@ async fn may_read(consul: &Client, node: &str, row: &StoredCheck) -> bool {
 }
 
 /// Starts Consul without the start files if it may have refused them. That has no effect on a running Consul.
+/// Fails if Consul does not start without them either.
 pub(crate) async fn give_up_if_late(host: &Installation) -> anyhow::Result<()> {
     let written = host.service.start_files().iter().find_map(|path| fs::metadata(path).ok()?.modified().ok());
     if written.is_some_and(|time| time.elapsed().ok().is_none_or(|age| age > START_TIMEOUT)) {
         withdraw(&host.service).await?;
         host.systemd(UnitAction::StartConsul).await?;
+    } else if written.is_none() {
+        host.check_consul_has_not_failed().await?;
     }
     Ok(())
 }
