@@ -2,20 +2,15 @@
 
 use super::{
     installation::Installation,
+    services::registrations::of_konsul,
     setup::CONFIG,
     substitute,
     system::{self, Readers, entries, systemctl},
     units,
 };
-use crate::{
-    client::Client,
-    file,
-    json::{elements, text},
-    migration::record::Dependencies,
-};
+use crate::{client::Client, file, migration::record::Dependencies};
 use anyhow::{Context as _, ensure};
 use nix::unistd::{Group, User, getgrouplist};
-use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::CString,
@@ -123,9 +118,8 @@ impl<'h> Takeover<'h> {
         for unit in &host.watches {
             plan.add_watch(unit)?;
         }
-        let rows: Value = konsul.get("/v1/internal/migration/definitions").await?;
-        for row in elements(&rows, "Checks").iter().filter(|row| row["IsInFile"] != true) {
-            plan.add_command(&format!("the check {}", text(&row["Check"], "CheckID")), &row["ChkType"].to_string());
+        for row in of_konsul(konsul).await?.checks.into_iter().filter(|row| !row.is_in_file) {
+            plan.add_command(&format!("the check {}", row.check.id), &row.job.unwrap_or_default().to_string());
         }
         plan.add_units()?;
         for dir in JOB_DIRECTORIES {
