@@ -65,7 +65,12 @@ settings_of() { on "$1" sh -c 'find /etc/konsul /etc/systemd/system /var/lib/kon
   switch_when_ready
   on 2 systemctl start app.service
   wait_until "Consul runs without its server" 30 api 2 "" GET status/none
-  invitation | migrate 2 prepare -
+  put_file 2 /etc/consul.d/exec.hcl <<<'disable_remote_exec = false'
+  invitation | fails_with 3 --accept-losses=exec migrate 2 prepare -
+  invitation | migrate 2 prepare --accept-losses=exec -
+  on 2 rm /etc/consul.d/exec.hcl
+  # The first reload reports the changed setting.
+  migrate 2 reload || migrate 2 reload
   for name in web db worker; do wait_until "$name passes" 30 passes "$name"; done
   [[ $(api 2 "" GET 'kv/color?raw') == blue ]]
   has_no_process 2 consul.service

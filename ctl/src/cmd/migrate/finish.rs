@@ -58,8 +58,9 @@ impl Responses {
     }
 
     fn outcome(&self) -> String {
-        self.open_points("These hosts finish when possible; keep Consul there until then")
-            + "The move is finished. Services are defined in /etc/konsul/services.d, and Consul can be removed."
+        self.open_points("These hosts finish when possible")
+            + "The move is finished. Services are defined in /etc/konsul/services.d, and Consul can be removed"
+            + if self.missing.is_empty() { "." } else { " from the other hosts." }
     }
 }
 

@@ -10,7 +10,7 @@ use crate::{
             self, Installation, LiveHost, Setup,
             system::{self, Readers, save},
         },
-        loss::Losses,
+        loss::{LossKind, Losses},
         prepare::{
             LiveSetup, SEPARATOR, START, check_first, check_same_cluster, create_token, invitation, is_member,
             join_token, wait_for_takeover,
@@ -50,6 +50,9 @@ pub(crate) struct Prepare {
     /// On the first server: file with a management token of Consul [default: the token in the environment]
     #[arg(long, value_name = "FILE", conflicts_with = "join")]
     token_file: Option<String>,
+    /// After the switch, on a client that was left out: go on despite losses of these kinds, separated by commas
+    #[arg(long, value_name = "KIND", value_delimiter = ',')]
+    accept_losses: Vec<LossKind>,
 }
 
 #[derive(Debug, Serialize)]
@@ -72,6 +75,14 @@ pub(super) async fn run(args: &Prepare, context: &Context) -> anyhow::Result<Exi
     }
     let setup = Box::pin(Setup::derive()).await?;
     let host = &setup.installation;
+    // Consul has no servers after the switch. Konsul then replaces it at once, so no `switch` follows that could ask.
+    if !setup.reaches_servers && host.losses.kinds().any(|kind| !args.accept_losses.contains(&kind)) {
+        return Err(unmet(format!(
+            "this would stay behind; nothing was changed:\n{}\nIf no client needs it, repeat the command with {}",
+            host.losses,
+            host.losses.accepting_option()
+        )));
+    }
     let join = args.join.clone().map(|given| join_token(&read_token(Some(given), None, context)?, host)).transpose()?;
     let is_member = is_member(konsul).await?;
     if let Some(token) = join.as_ref().filter(|_| is_member) {
@@ -107,7 +118,7 @@ async fn invite_late(context: &Context) -> anyhow::Result<Exit> {
     context.output.result(&prepared, || {
         format!(
             "The switch is over. On a client of Consul that was left out, run `sudo konsulctl migrate prepare -` and paste \
-             this token. Konsul then replaces Consul there at once.\n\n{token}"
+             this token. Konsul then replaces Consul there at once, which ends the sessions of that host.\n\n{token}"
         )
     })
 }

@@ -46,6 +46,7 @@ pub(super) async fn run(context: &Context) -> anyhow::Result<Exit> {
     let reports = record::prepared(konsul).await?;
     let nodes: Vec<NodeOverview> = konsul.get("/v1/cluster/nodes").await?;
     let mut names = record::joined(konsul).await?;
+    names.extend(nodes.iter().map(|node| &node.name).filter(|name| state.without.contains(*name)).cloned());
     let (step, failure) = (state.step, state.failure.clone());
     let mut status = Status {
         step,

@@ -240,7 +240,13 @@ const SETTINGS: &[(&str, Rule)] = &[
             &Key("dns.recursors"),
         ),
     ),
-    ("dns_config.a_record_limit", Lost(Kind::DnsRecords, "Konsul limits only answers over UDP without EDNS")),
+    (
+        "dns_config.a_record_limit",
+        Lost(
+            Kind::DnsRecords,
+            "Konsul limits only answers over UDP without EDNS; remove it, or the switch also finds dns-answers",
+        ),
+    ),
     (
         "telemetry.statsd_address telemetry.statsite_address telemetry.dogstatsd_addr telemetry.circonus_api_token \
          telemetry.prometheus_retention_time",
