@@ -71,6 +71,7 @@ tell() {
 
 @test "after the switch clients notice exactly what the plan has named" {
   switch
+  [[ -z $FAILED_HOST ]] || on 1 konsulctl migrate status | grep "^$FAILED_HOST .*not prepared"
   clients_see konsul
 }
 

@@ -62,7 +62,7 @@ stand_in() {
   done
   EXIT_CODE=exited EXIT_STATUS=3 run packaging/close-sockets
   [[ $status -eq 0 && $output == *"exit code 3"*"systemctl start konsul"* ]]
-  [[ $(tail --lines=1 "$said") == "systemctl stop konsul-http.socket konsul-https.socket konsul-rpc.socket konsul-dns.socket konsul-admin.socket" ]]
+  [[ $(tail --lines=1 "$said") == "systemctl stop --no-block konsul-http.socket konsul-https.socket konsul-rpc.socket konsul-dns.socket konsul-admin.socket" ]]
 }
 
 @test "on a host of Consul the first installation starts nothing, unless Konsul has ports of its own" {
