@@ -28,9 +28,15 @@ prepare_again_and_switch() {
   switch_when_ready
 }
 
+# The server of Consul restarts last. Its client notices the broken connection only at its next request, which fails.
+go_back() {
+  migrate 1 back
+  wait_until "the client reaches its server" 30 api 2 "" GET kv/color --fail
+}
+
 return_and_finish() {
   manage PUT kv/color red
-  migrate 1 back
+  go_back
   [[ $(api 2 "" GET 'kv/color?raw') == red ]]
   prepare_again_and_switch
   migrate 1 finish --yes
@@ -63,7 +69,7 @@ return_and_finish() {
   for n in $HOSTS; do wait_until "the unit of Consul is active" 30 on "$n" systemctl is-active consul.service; done
   install_from "$PREVIOUS_PACKAGES" 1 2
   for n in $HOSTS; do on "$n" systemctl restart konsul-migrate.service; done
-  migrate 1 back
+  go_back
   install_from "$PACKAGES" 2
   on 2 dpkg --remove konsul
   has_no_process 2 konsul-migrate.service
