@@ -5,6 +5,7 @@ use crate::cluster::audit::{Audit, Event, Outcome, event};
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::query::quoted;
 use crate::raft::{Peer, TransferError};
+use konsul_api::audit::DeletedPrefixes;
 use konsul_state::{KvWrite, StateError};
 use serde_json::Value;
 use std::fmt::Display;
@@ -149,12 +150,7 @@ pub(crate) fn deleted_trees<'c>(writes: impl IntoIterator<Item = &'c KvWrite<'c>
 }
 
 fn describe(prefixes: &[&[u8]], gone: Option<u64>) -> String {
-    let keys = if prefixes.iter().any(|prefix| prefix.is_empty()) {
-        "all keys".to_owned()
-    } else {
-        let prefixes: Vec<String> = prefixes.iter().map(|prefix| quoted(prefix)).collect();
-        format!("the keys under {}", prefixes.join(", "))
-    };
+    let keys = DeletedPrefixes::new(prefixes).encode();
     gone.map_or_else(|| keys.clone(), |gone| format!("{keys}: about {gone}"))
 }
 

@@ -21,7 +21,7 @@ use crate::{
 };
 use anyhow::{Context as _, bail};
 use konsul_api::{
-    audit::AuditRow,
+    audit::{AuditRow, DeletedPrefixes},
     history::{ChangeKind, History, KeyChange, OldValue, WriterKind},
     kv::KvEntry,
     number::to_u64,
@@ -237,10 +237,7 @@ async fn unkept_deletion(last: &KeyChange, prefix: &Key, context: &Context) -> O
     let own_until = rfc3339(last.time? + millis(AUDIT_DELAY_MAX));
     let prefix: &[u8] = prefix.as_ref();
     let is_newer = |row: &AuditRow| {
-        // The names of the deleted folders are quoted.
-        let mut folders = row.what.split('"').skip(1).step_by(2).map(str::as_bytes);
-        let is_near = row.what.starts_with("all keys")
-            || folders.any(|folder| folder.starts_with(prefix) || prefix.starts_with(folder));
+        let is_near = DeletedPrefixes::decode(&row.what).overlaps(prefix);
         row.event == "kv.delete" && row.outcome == "ok" && row.time > own_until && is_near
     };
     rows.into_iter().rfind(is_newer)
