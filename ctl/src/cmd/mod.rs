@@ -91,7 +91,15 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Operator(operator::Operator),
     /// Save, verify, keep and restore backups
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "Use `backup` before a risky change: it uses the destination and the encryption of \
+                      /etc/konsul/backup.conf, and counts as the last backup of the cluster. Use `save` for a copy that \
+                      you keep yourself, for Consul's format, or while there is no leader.\n\n\
+                      Use `rollback` to undo that change: it saves the current state, restores the backup, and compares \
+                      the servers. Use `restore` for a point in time, for single policies, roles and tokens, or after all \
+                      hosts are lost. To bring back only some keys, use `get --restore`."
+    )]
     Snapshot(snapshot::Snapshot),
     /// Continue with one node when a majority is permanently lost
     #[command(subcommand)]

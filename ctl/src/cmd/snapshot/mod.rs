@@ -36,7 +36,7 @@ use show::fields;
 /// `konsulctl snapshot …`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Snapshot {
-    /// Save one copy of the state to a file; `snapshot backup` makes a backup of the cluster
+    /// Write one archive of the state to a file of your choice
     #[command(
         after_help = "The file appears when it is complete, verified by its checksum and on disk; with --verify, after \
                       a test restore.\n\n\
@@ -50,7 +50,7 @@ pub(crate) enum Snapshot {
                       verify"
     )]
     Save(SaveArgs),
-    /// Back up now: save to the backup destination, test the archive, report it, and remove old archives
+    /// Back up the cluster now: save to the backup destination, test the archive, and report it
     #[command(after_help = "Works with any node of the cluster. Destination and recipients are those of \
                             /etc/konsul/backup.conf, unless options name others. The archive is tested before it is \
                             encrypted, and with --identity also afterwards. Without a --keep option, --keep-last 24 \
@@ -64,7 +64,7 @@ pub(crate) enum Snapshot {
                             met: nothing was done, 4 the archive cannot be restored: it was deleted, or the error \
                             names it, 10 no leader")]
     Backup(backup::Backup),
-    /// Replace the state of the running cluster by a backup, after saving the current state
+    /// Return to the newest backup or a named one, after saving the current state
     #[command(
         after_help = "The servers verify the archive before the first change, replace every key at once on all nodes, \
                       and compare their states afterwards. Members, certificates, the audit, policies, roles, tokens and \
@@ -77,7 +77,7 @@ pub(crate) enum Snapshot {
                       but a node does not answer or has another state, 10 no leader"
     )]
     Rollback(rollback::Rollback),
-    /// Replace the state of the cluster by that of a saved file
+    /// Restore an archive or a point in time, without saving the current state
     #[command(
         after_help = "The archive is verified by a test restore before the first change. Then every key is replaced at \
                       once, on all nodes. Missing services are registered again. Members, certificates, join tokens, the \
