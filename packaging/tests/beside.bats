@@ -34,7 +34,7 @@ reboot() {
   wait_until "host 1 has rebooted" 90 has_rebooted 1 "$before"
 }
 
-@test "the package starts nothing on a host of Consul, which goes on, after a reboot, too" {
+@test "the package starts nothing on a host of Consul, and Consul keeps running, also after a reboot" {
   cp "$PACKAGES"/konsul_*.deb "$HOSTS_DIR/1/root/root/konsul.deb"
   run on 1 apt-get install --quiet --yes /root/konsul.deb
   echo "$output"
@@ -54,7 +54,7 @@ reboot() {
   consul_serves
 }
 
-@test "a prepared host runs both, after a reboot, too" {
+@test "a prepared host runs Consul and Konsul, also after a reboot" {
   on 1 consul services register -name=web -port=80
   on 1 konsulctl migrate prepare
   run on 1 konsulctl --server http://127.0.0.1:18500 cluster generate-token
@@ -66,7 +66,7 @@ reboot() {
   [[ $status -eq 1 && $output == *"serves no clients"* ]]
 }
 
-@test "a single server is replaced, comes back, and is replaced again" {
+@test "a single server of Consul is replaced, comes back, and is replaced again" {
   on 1 consul kv put color blue
   on 1 konsulctl migrate switch
   [[ $(on 1 konsulctl --server http://127.0.0.1:8500 kv get color) == blue ]]

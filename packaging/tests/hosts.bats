@@ -111,7 +111,7 @@ install_deb() {
   [[ $(on 3 konsulctl kv get color) == blue ]]
 }
 
-@test "the sockets are systemd's, and the daemon took them" {
+@test "systemd holds the sockets, and the daemon uses them" {
   local unit
   for unit in konsul-http konsul-rpc konsul-dns konsul-admin; do
     [[ $(on 1 systemctl is-active $unit.socket) == active ]]
@@ -121,7 +121,7 @@ install_deb() {
   on 1 ls -l /run/konsul/admin.sock | grep --quiet '^srw-rw---- .* root konsul '
 }
 
-@test "the units are right, and the sandbox as tight as it should be, while it runs" {
+@test "the units are valid, and the running daemon is sandboxed" {
   run on 1 systemd-analyze verify --man=no konsul.service konsul-http.socket konsul-https.socket konsul-rpc.socket konsul-dns.socket konsul-admin.socket
   echo "$output"
   [[ $status -eq 0 && -z $output ]]
@@ -136,7 +136,7 @@ install_deb() {
   on 1 grep --quiet '^NoNewPrivs:\s*1$' "/proc/$pid/status"
 }
 
-@test "the doctor finds a packaged node confined, and its ports its own" {
+@test "doctor reports that a packaged node is sandboxed and owns its ports" {
   # The containers are on an overlay file system and may have lower file limits than a host. The doctor reports that correctly.
   run on 1 konsulctl doctor --json
   echo "$output"
@@ -205,7 +205,7 @@ install_deb() {
   wait_until "the service is gone with its file" 30 is_unknown shop.service.consul
 }
 
-@test "rolling-upgrade: a first node that is not well with the new package gets the old one back, and no other is touched" {
+@test "rolling-upgrade: a first node that is unhealthy with the new package gets the old one back, and no other is touched" {
   local leader first n old before=()
   hosts_let_in
   on 1 konsulctl snapshot save --verify --report --to /var/tmp
@@ -368,7 +368,7 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   has_old_program 1 0
 }
 
-@test "a host that lost its power comes back, and one that is rebooted does by itself" {
+@test "a host returns to its cluster after a power cut and after a reboot" {
   local before
   host_stop 2
   host_boot 2
@@ -391,7 +391,7 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   journal_has 2 'Watchdog timeout'
 }
 
-@test "a daemon that was killed uses its state as it is" {
+@test "a killed daemon restarts without rebuilding its state" {
   local before
   before=$(pid_of 2)
   on 2 kill -KILL "$before"
@@ -425,7 +425,7 @@ has_old_program() { on "$1" konsulctl metrics | grep --quiet "^konsul_program_re
   [[ $(pid_of 2) == "$before" ]]
 }
 
-@test "a journal that takes nothing for a minute holds up no request, and hears what it missed" {
+@test "a journal that blocks for a minute delays no request, and dropped lines are reported" {
   local journald daemon
   journald=$(on 1 systemctl show --property=MainPID --value systemd-journald.service)
   daemon=$(pid_of 1)

@@ -78,7 +78,7 @@ make_rpm() {
     "$REPO/packaging/rpm/konsul.spec"
 }
 
-@test "documents: install, first cluster, as a user types it who is not root" {
+@test "documents: a user with sudo installs the package and forms the first cluster" {
   local n token
   [[ -s $HOSTS_DIR/pages.md ]]
   for n in 1 2 3; do
@@ -101,7 +101,7 @@ make_rpm() {
   as_alice 2 "konsulctl kv put color blue"
 }
 
-@test "backups: the leader saves, the others leave it to it; what was saved is restored on trial where it is" {
+@test "backups: only the leader saves an archive, and the host that has it tests it" {
   local n leader archive
   for n in 1 2 3; do
     is_on "$n"
@@ -189,7 +189,7 @@ cat >"$STATE_DIRECTORY/mail"'
   on "$leader" rm /usr/sbin/sendmail
 }
 
-@test "runbooks: their commands for hosts that have the packages" {
+@test "runbooks: the commands for hosts with the packages succeed" {
   local leader command commands
   leader=$(leader_host)
   # The time synchronization of a container is controlled from outside, so chrony only observes the clock.
@@ -267,7 +267,7 @@ END
   wait
 }
 
-@test "documents: configure an address, restart" {
+@test "documents: a changed address applies after a restart" {
   as_alice 2 "sudo sed --in-place 's/^listen = .*/listen = [\"127.0.0.1:8500\", \"10.77.0.2:8500\"]/' /etc/konsul/konsul.toml"
   documented 2 "systemctl daemon-reload; systemctl stop konsul.service 'konsul-*.socket'; systemctl start konsul" \
     "sudo sh -c \"systemctl daemon-reload; systemctl stop konsul.service 'konsul-*.socket'; systemctl start konsul\""
@@ -281,7 +281,7 @@ END
   wait_until "the cluster is healthy" 60 is_well
 }
 
-@test "documents: upgrade, and the configuration that was changed stays" {
+@test "documents: an upgrade keeps an edited configuration" {
   local n before
   make_deb 9.0.0-1
   for n in 1 2 3; do
@@ -298,7 +298,7 @@ END
   [[ $(as_alice 1 "konsulctl --server http://10.77.0.2:8500 kv get color") == blue ]]
 }
 
-@test "documents: remove; the data stays, and so it does when it is purged" {
+@test "documents: removing or purging the package keeps the data" {
   # The remaining two nodes tolerate no failure, so the command needs a confirmation.
   run documented 3 "konsulctl cluster leave" "sudo konsulctl cluster leave"
   [[ $status -ne 0 ]]
@@ -317,7 +317,7 @@ END
   [[ $status -ne 0 ]]
 }
 
-@test "documents: with the file that says so, purging deletes the data" {
+@test "documents: with delete-data-on-purge, purging deletes the data" {
   as_alice 3 "sudo apt install --yes ./konsul_9.0.0-1_amd64.deb"
   # The node was removed from its cluster. It reports that instead of starting.
   as_alice 3 "sudo mkdir -p /etc/konsul"
@@ -329,7 +329,7 @@ END
   is_off 3
 }
 
-@test "a node that was removed, or purged, and installed again is the one it was" {
+@test "a node keeps its identity when its package is removed or purged and installed again" {
   as_alice 3 "sudo apt install --yes ./konsul_$(own_version)-1_amd64.deb"
   wait_until "host 3 answers" 20 is_alive 3
   on 3 konsulctl cluster init
@@ -364,7 +364,7 @@ END
   [[ -z $(on 3 rpm --verify --nodeps konsul) ]]
 }
 
-@test "the .rpm upgrades: another process, the configuration that was changed, the data" {
+@test "an upgrade of the .rpm restarts the daemon, and keeps the edited configuration and the data" {
   local before
   make_rpm 9.0.0
   download 3 "$HOSTS_DIR/konsul-9.0.0.rpm"

@@ -149,7 +149,7 @@ copy_site() {
   [[ -z $(ls "$SITE") ]]
 }
 
-@test "apt and dnf install from the folder, and its first page says that the key is for tests" {
+@test "apt and dnf install from the repository, and its first page says that the key is for tests" {
   local host=$BATS_FILE_TMPDIR/host
   release "$FIRST"
   grep --quiet "This release is for tests" "$SITE/index.html"
@@ -174,7 +174,7 @@ copy_site() {
   diff --recursive "$site" "$BATS_TEST_TMPDIR/again"
 }
 
-@test "the checksums, the list of dependencies, the archives, the notes and the search are whole" {
+@test "the checksums, the list of dependencies, the archives, the notes and the search are complete" {
   local to=$SITE/$FIRST architecture
   (cd "$SITE" && sha256sum --check --quiet SHA256SUMS)
   gpg --quiet --import "$SITE/konsul.asc"

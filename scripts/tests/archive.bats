@@ -83,7 +83,7 @@ start_s3() {
   export AWS_ENDPOINT_URL AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY
 }
 
-@test "the same from an encrypted archive in a bucket" {
+@test "a wiped cluster is restored from an encrypted archive in a bucket" {
   age-keygen -o "$BATS_TEST_TMPDIR/key" 2>/dev/null
   recipient=$(age-keygen -y "$BATS_TEST_TMPDIR/key")
   start_s3

@@ -29,16 +29,16 @@ needs_disks() {
   mountpoint -q "$STAGING_DIR/n1" || skip "needs loop devices"
 }
 
-@test "kill -9 of the leader" { survives kill leader; }
-@test "a follower is paused" { survives pause follower; }
-@test "memory is taken" { survives --mib 32 memory-pressure; }
+@test "the cluster survives kill -9 of the leader" { survives kill leader; }
+@test "the cluster survives a paused follower" { survives pause follower; }
+@test "the cluster survives memory pressure" { survives --mib 32 memory-pressure; }
 
-@test "a clock that is two hours wrong" {
+@test "the cluster survives a clock that is two hours wrong" {
   compgen -G '/usr/lib/*/faketime/libfaketime.so.1' || skip "needs faketime"
   survives --skew +2h clock-skew follower
 }
 
-@test "the leader is cut off, and nothing of the filter stays" {
+@test "the leader is cut off, and no firewall rule remains afterwards" {
   needs_root
   nft list tables >/dev/null 2>&1 || skip "needs nft"
   survives partition leader
@@ -58,17 +58,17 @@ needs_disks() {
   [ "$status" -ne 0 ]
 }
 
-@test "a disk is slow" {
+@test "the cluster survives a slow disk" {
   needs_disks
   survives slow-disk leader
 }
 
-@test "the disk of the leader is frozen" {
+@test "the cluster survives a frozen disk of the leader" {
   needs_disks
   survives frozen-disk leader
 }
 
-@test "the leader loses a page of its state" { survives damaged-state leader; }
+@test "the cluster survives a damaged page in the state of the leader" { survives damaged-state leader; }
 
 @test "an interrupted run repairs what it broke" {
   "$root/scripts/chaos" --duration 300 pause follower >"$BATS_TEST_TMPDIR/out" 2>&1 &

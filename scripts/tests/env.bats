@@ -6,7 +6,7 @@ load helper
 
 setup_file() { start_cluster 26300; }
 
-@test "a cluster is formed, has an authority of its own, and takes writes" {
+@test "a cluster is formed, has its own CA, and accepts writes" {
   run env_ status
   [ "$status" -eq 0 ]
   [ "$(grep -c ' ready$' <<<"$output")" -eq 3 ]
@@ -33,7 +33,7 @@ setup_file() { start_cluster 26300; }
   [[ $output == *Longest\ gap* ]]
 }
 
-@test "logs are of the nodes that are named" {
+@test "logs prints only the logs of the named nodes" {
   run env_ logs n2
   [ "$status" -eq 0 ]
   [[ $output == "== n2: "* && $output != *"== n1"* ]]

@@ -169,7 +169,7 @@ upgrade() { script rolling-upgrade --backup-age 0 --soak 2 --gate 20 "$@"; }
   until ctl autopilot health; do sleep 0.2; done
 }
 
-@test "an unhealthy first node gets its old program back, and no other is touched" {
+@test "an unhealthy first node gets its old binary back, and no other is touched" {
   mkdir "$BATS_TEST_TMPDIR/broken"
   printf '#!/bin/sh\nexit 1\n' | tee "$BATS_TEST_TMPDIR/broken/konsuld" >"$BATS_TEST_TMPDIR/broken/konsulctl"
   chmod 755 "$BATS_TEST_TMPDIR" "$BATS_TEST_TMPDIR/broken" "$BATS_TEST_TMPDIR/broken"/*

@@ -25,7 +25,7 @@ stand_in() {
   grep --quiet '^konsulctl --server unix:///run/konsul/admin.sock .*cluster can-restart' "$said"
 }
 
-@test "a timer repeats a restart that the cluster does not allow, until the old program is gone" {
+@test "a timer repeats a restart that the cluster does not allow, until the old binary no longer runs" {
   local program=$BATS_TEST_TMPDIR/program old
   stand_in konsulctl 'echo "no: without n1, 1 of 3 voters would be healthy"; exit 1'
   run packaging/restart-safely
@@ -53,7 +53,7 @@ stand_in() {
   grep --quiet '^systemctl restart konsul-restart.timer$' "$said"
 }
 
-@test "the sockets are closed after an exit code that a restart does not mend, and after no other end" {
+@test "the sockets are closed after an exit code that a restart cannot fix, and after no other one" {
   local ended
   for ended in exited:0 exited:1 killed:TERM killed:3 exited:130; do
     EXIT_CODE=${ended%:*} EXIT_STATUS=${ended#*:} run packaging/close-sockets
@@ -131,7 +131,7 @@ END
   for before in 0.2.0-1:0 0.1.0-1:2; do [[ $(upgrade "${before%:*}") -eq ${before#*:} ]]; done
 }
 
-@test "the folder of the backups is made or taken over for the user konsul, and a folder of others stays" {
+@test "the backup directory is created or taken over for the user konsul, unless others use it" {
   local dir=$BATS_TEST_TMPDIR/backups to
   stand_in install true
   stand_in chown true

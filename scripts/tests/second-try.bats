@@ -58,7 +58,7 @@ ci() {
   ci slow 0 "a ab c slow slow x y"
 }
 
-@test "a second failure fails the run, and the next run is whole" {
+@test "a second failure fails the run, and the next run includes all tests" {
   ci "a a.again" 1 "a a ab c slow x y"
   ci "x x.again" 1 "a ab c slow x x y"
   ci "" 0 "a ab c slow x y"

@@ -82,7 +82,7 @@ no_leader() {
   [ "$status" -eq 2 ]
 }
 
-@test "--dry-run asks nothing" {
+@test "--dry-run sends no request" {
   smoke --server http://127.0.0.1:1 --dry-run --write
   [ "$status" -eq 0 ]
   [[ $output == *"would ask http://127.0.0.1:1"* && $output == *"would write"* ]]

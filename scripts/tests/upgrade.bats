@@ -65,7 +65,7 @@ upgrade() {
   cmp n1.invalid.deb konsul_2.deb
 }
 
-@test "a host whose new program is not ready gets the old package, and no other host is touched" {
+@test "a host whose new binary is not ready gets the old package, and no other host is touched" {
   export KONSULCTL=$bin/konsulctl
   touch broken
   upgrade --json

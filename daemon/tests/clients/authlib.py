@@ -34,5 +34,5 @@ class Authlib(IssuerTest):
         said = self.output(AUTHLIB.program(), "-c", GET, self.issuer, env={"SECRET": self.secret})
         self.assertEqual(said, "Bearer read 900\n")
 
-    def test_tokens_around_a_rotation(self):
+    def test_tokens_are_verified_across_a_key_rotation(self):
         self.check_rotation(self.verifier(AUTHLIB.program(), "-c", VERIFY, self.issuer))

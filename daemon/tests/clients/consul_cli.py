@@ -24,7 +24,7 @@ class WithConsul(ClientTest):
 class ConsulTokens(WithConsul):
     """`consul acl …`, from the first token on."""
 
-    def test_tokens_policies_and_roles(self):
+    def test_the_cli_manages_tokens_policies_and_roles(self):
         self.assertIn("ACL support disabled", self.consul("acl", "token", "list", code=1))
         self.cluster.administer("/v1/acl/mode", {"mode": "watch"})
         root = json.loads(self.consul("acl", "bootstrap", "-format=json"))["SecretID"]
@@ -74,7 +74,7 @@ class ConsulLogin(WithConsul):
                                 stderr=subprocess.DEVNULL, text=True).stdout
         return token.decode(), public
 
-    def test_login(self):
+    def test_the_cli_logs_in_with_a_signed_token(self):
         root = self.node.token
         token, public = self.signed({"sub": "web"})
         config = self.scratch / "method.json"
@@ -124,7 +124,7 @@ class ConsulMigration(WithServer):
 
     access = ()
 
-    def test_clients_go_on_with_the_tokens_that_they_have(self):
+    def test_clients_keep_their_existing_tokens(self):
         root, old, there = self.server()
         old("acl", "policy", "create", "-name=app", '-rules=key_prefix "app/" { policy = "write" }', token=root)
         old("acl", "role", "create", "-name=deploy", "-policy-name=app", "-service-identity=web", token=root)
@@ -142,7 +142,7 @@ class ConsulMigration(WithServer):
 class ConsulTrustsTenant(WithServer, IssuerTest):
     """Consul's own login by JWT accepts the signed tokens of a tenant."""
 
-    def test_tokens_around_a_rotation(self):
+    def test_tokens_are_verified_across_a_key_rotation(self):
         root, old, _ = self.server()
         config = json.dumps({"OIDCDiscoveryURL": self.issuer, "BoundAudiences": ["orders"], "ClaimMappings": {"sub": "name"}})
         self.assertIn("acme", old("acl", "auth-method", "create", "-type=jwt", "-name=acme", f"-config={config}", token=root))
@@ -172,7 +172,7 @@ class ConsulCommandLine(WithConsul):
         self.addCleanup(process.kill)
         return seen
 
-    def test_keys(self):
+    def test_keys_can_be_written_and_read(self):
         self.assertIn("Data written to: app/color", self.consul("kv", "put", "app/color", "blue"))
         self.assertEqual(self.consul("kv", "get", "app/color"), "blue\n")
         self.assertIn("ModifyIndex", self.consul("kv", "get", "-detailed", "app/color"))
@@ -187,14 +187,14 @@ class ConsulCommandLine(WithConsul):
         self.assertIn("Imported: app/size", self.consul("kv", "import", exported))
         self.assertEqual(self.consul("kv", "get", "app/size"), "7\n")
 
-    def test_a_watched_key_and_prefix(self):
+    def test_a_key_and_a_prefix_can_be_watched(self):
         seen = self.watch("-type=keyprefix", "-prefix=watched/")
         self.consul("kv", "put", "watched/a", "1")
         until("the handler has read the key", lambda: '"watched/a"' in seen.read_text())
         self.consul("kv", "put", "watched/b", "2")
         until("the handler has read both keys", lambda: '"watched/b"' in seen.read_text())
 
-    def test_the_catalog(self):
+    def test_the_catalog_can_be_read(self):
         self.assertEqual(self.consul("catalog", "datacenters"), "dc1\n")
         web = {"Node": "web1", "Address": "10.0.0.9", "NodeMeta": {"rack": "a"},
                "Service": {"Service": "web", "Port": 80, "Tags": ["v1"]},
@@ -206,7 +206,7 @@ class ConsulCommandLine(WithConsul):
         self.assertRegex(self.consul("catalog", "services", "-tags"), r"web +v1")
         self.assertEqual(self.consul("catalog", "services", "-node=web1"), "web\n")
 
-    def test_watches_of_services_nodes_and_checks(self):
+    def test_watches_report_services_nodes_and_checks(self):
         seen = {kind: self.watch(f"-type={kind}", *options) for kind, options in {
             "service": ["-service=watched"], "services": [], "nodes": [], "checks": ["-state=critical"]}.items()}
         self.node.put("/v1/catalog/register", {
@@ -215,7 +215,7 @@ class ConsulCommandLine(WithConsul):
         for kind, text in {"service": "10.0.0.8", "services": '"watched"', "nodes": '"watched1"', "checks": '"probe"'}.items():
             until(f"the watch of {kind} has seen the service", lambda: text in seen[kind].read_text())
 
-    def test_events(self):
+    def test_events_can_be_fired(self):
         seen = self.watch("-type=event", "-name=deploy")
         self.assertIn("Event ID: ", self.consul("event", "-name=deploy", "first"))
         until("the handler has read the event", lambda: '"Zmlyc3Q="' in seen.read_text())
@@ -235,13 +235,13 @@ class ConsulOperator(WithConsul):
     def consul(self, *words, **options):
         return super().consul(*words, token=self.node.token, **options)
 
-    def test_raft_and_autopilot(self):
+    def test_the_commands_for_raft_and_autopilot_work(self):
         self.assertRegex(self.consul("operator", "raft", "list-peers"), r"n1 .*leader .*true")
         self.assertIn("CleanupDeadServers = true", self.consul("operator", "autopilot", "get-config"))
         self.consul("operator", "autopilot", "set-config", "-cleanup-dead-servers=false")
         self.assertIn("CleanupDeadServers = false", self.consul("operator", "autopilot", "get-config"))
 
-    def test_snapshots(self):
+    def test_the_commands_for_snapshots_work(self):
         archive = self.scratch / "state.snap"
         self.consul("kv", "put", "kept", "old")
         self.assertIn("Saved and verified snapshot", self.consul("snapshot", "save", archive))

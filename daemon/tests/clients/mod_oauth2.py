@@ -34,7 +34,7 @@ LoadModule oauth2_module {modules}/mod_oauth2.so
 class ModOauth2(IssuerTest):
     packages = (APACHE,)
 
-    def test_tokens_around_a_rotation(self):
+    def test_tokens_are_verified_across_a_key_rotation(self):
         address = f"127.0.0.1:{own_port()}"
         (self.scratch / "root").mkdir()
         (self.scratch / "root/index.html").write_text("in")

@@ -7,7 +7,7 @@ from frame import ClientTest, Npm
 CONSUL = Npm("consul@2.0.1")
 
 
-# The rights that the calls in the manual of the client need.
+# The permissions that the calls in the manual of the client need.
 RULES = """
 key_prefix "" { policy = "write" }
 node_prefix "" { policy = "read" }
@@ -22,7 +22,7 @@ class NpmConsul(ClientTest):
     packages = (CONSUL,)
     access = ()
 
-    def test_the_calls_of_its_manual(self):
+    def test_the_calls_in_the_manual_of_the_client_work(self):
         script = pathlib.Path(__file__).with_suffix(".js")
         self.node.put("/v1/acl/policy", {"Name": "npm", "Rules": RULES})
         token = self.cluster.konsulctl("acl", "token", "create", "--policy=npm")

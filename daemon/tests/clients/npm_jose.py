@@ -24,5 +24,5 @@ class NpmJose(IssuerTest):
         environment = dict(os.environ, SECRET=self.secret)
         self.assertEqual(self.output(*self.script("get"), env=environment), "bearer read\n")
 
-    def test_tokens_around_a_rotation(self):
+    def test_tokens_are_verified_across_a_key_rotation(self):
         self.check_rotation(self.verifier(*self.script("verify")))

@@ -132,7 +132,7 @@ class Patroni(ClientTest):
         for member in self.members:
             until(f"{member.name} has the line", lambda member=member: member.sql(f"SELECT 1 FROM lines WHERE text = '{text}'"))
 
-    def test_never_two_primaries(self):
+    def test_patroni_never_has_two_primaries(self):
         primary = self.primary()
         self.all_follow(primary)
         watcher = Watcher(self.members)

@@ -57,7 +57,7 @@ class PyConsul(ClientTest):
     packages = (SOURCE, PYTHON)
     nodes = 0
 
-    def test_its_own_tests(self):
+    def test_the_test_suite_of_the_client_passes(self):
         # Some checks in the tests connect to port 8500, where the tests expect a server.
         asked = http.server.ThreadingHTTPServer(("127.0.0.1", 8500), http.server.SimpleHTTPRequestHandler)
         self.addCleanup(asked.server_close)

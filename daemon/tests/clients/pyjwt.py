@@ -19,5 +19,5 @@ for line in sys.stdin:
 class PyJwt(IssuerTest):
     packages = (PYJWT,)
 
-    def test_tokens_around_a_rotation(self):
+    def test_tokens_are_verified_across_a_key_rotation(self):
         self.check_rotation(self.verifier(PYJWT.program(), "-c", VERIFY, self.issuer))

@@ -107,7 +107,7 @@ tests:
               description: "Clients lose their locks: they die, hang, or do not reach the cluster, or their checks fail."
               runbook_url: file:///usr/share/konsul/runbooks/sessions-ending.md
 
-  - name: some requests without the right, and many
+  - name: many requests without permission raise the alert, and a few do not
     interval: 1m
     input_series:
       - { series: 'konsul_http_refused_total{cluster="calm", node="n1", reason="no_right"}', values: "0+2x40" }

@@ -65,7 +65,7 @@ class Node:
         self.data = directory / self.name
         self.program = ROOT / "target/debug/konsuld"
         self.process = None
-        # The tests have all rights.
+        # The tests have all permissions.
         self.token = ""
 
     def configure(self, peers, settings):
@@ -165,7 +165,7 @@ class Cluster:
                         f"http://localhost{path}"], cwd=self.servers[0].data, stdout=subprocess.DEVNULL, timeout=10, check=True)
 
     def konsulctl(self, *words):
-        """Returns the output of a command that runs with every right."""
+        """Returns the output of a command that runs with all permissions."""
         environment = {name: value for name, value in os.environ.items() if not name.startswith(("KONSUL_", "CONSUL_"))}
         environment |= {"KONSUL_HTTP_ADDR": self.servers[0].url, "CONSUL_HTTP_TOKEN": self.servers[0].token}
         done = subprocess.run([ROOT / "target/debug/konsulctl", *words], env=environment, stdin=subprocess.DEVNULL,

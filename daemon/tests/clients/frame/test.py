@@ -18,7 +18,7 @@ class ClientTest(unittest.TestCase):
     nodes = 1
     # Configuration keys of the nodes, for example {"dns.listen": ["127.0.0.{n}:8600"]}.
     settings = {}
-    # The rights of the client, as options of `konsulctl acl token create`. The nodes then refuse everything else, and `token` is the secret
+    # Client permissions, as options of `konsulctl acl token create`. The nodes then refuse everything else, and `token` is the secret
     # of the client. With None, access control is off.
     access = None
     token = ""
