@@ -50,7 +50,7 @@ pub(crate) enum Snapshot {
                       verify"
     )]
     Save(SaveArgs),
-    /// Back up the cluster now: save to the backup destination, test the archive, and report it
+    /// Back up the cluster now: save to the backup destination, test the archive, and remove old ones
     #[command(after_help = "Works with any node of the cluster. Destination and recipients are those of \
                             /etc/konsul/backup.conf, unless options name others. The archive is tested before it is \
                             encrypted, and with --identity also afterwards. Without a --keep option, --keep-last 24 \
