@@ -148,12 +148,7 @@ fn everyday_situations_have_the_answers_of_the_golden_file() {
         Situation { about: "no backup for three days", backup_age_ms: 3 * DAY_MS, ..WELL },
         Situation { about: "a certificate was not renewed", certificate_left_ms: 7 * HOUR_MS, ..WELL },
         Situation { about: "a webhook is dead", message_age_ms: Some(HOUR_MS), ..WELL },
-        Situation {
-            about: "a visitor without permissions",
-            failing: &everything,
-            reads: Some(&[("key", "app/")]),
-            ..WELL
-        },
+        Situation { about: "a visitor without access", failing: &everything, reads: Some(&[("key", "app/")]), ..WELL },
         Situation { about: "a visitor who sees some services", reads: Some(&[("service", "shop"), hosts]), ..WELL },
         Situation { about: "a visitor who sees services", failing: &everything, reads: Some(&[services]), ..WELL },
         Situation { about: "a visitor who sees services and hosts", reads: Some(&[services, hosts]), ..WELL },
