@@ -1,4 +1,4 @@
-//! The addresses, the key and the rights that every host without a server needs. They are read once for many hosts.
+//! The addresses, the key and the permissions that every agent needs. They are read once for many hosts.
 
 use hyper::header::HeaderValue;
 use konsul_api::sync::lock;
@@ -18,9 +18,9 @@ pub(crate) struct Contacts {
     pub(crate) pin: HeaderValue,
     /// The addresses of the members.
     pub(crate) servers: HeaderValue,
-    /// The index of the newest change that took rights from clients.
+    /// The index of the newest change that took permissions from clients.
     pub(crate) revoked: HeaderValue,
-    /// Identifies the rights of clients without a token.
+    /// Identifies the permissions of clients without a token.
     pub(crate) dns_rights: HeaderValue,
     /// The name of the datacenter.
     pub(crate) datacenter: HeaderValue,

@@ -12,7 +12,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 /// Smaller deletions are everyday work of programs, and would push all other events out of the audit. So it has only the first one of each
-/// client and folder in a day.
+/// client and prefix in a day.
 const MANY_KEYS: u64 = 100;
 /// Up to this number, keys are counted before they are deleted.
 const COUNTED_MAX: usize = 1_000;
@@ -71,7 +71,7 @@ pub(crate) fn logged(context: &Context, request: &ApiRequest<'_>, event: &'stati
     context.cluster.audit.logged(&Event { event, who, from, what, outcome: Outcome::Done });
 }
 
-/// Moves leadership to the named member, or to the best follower.
+/// Moves leadership to the named field, or to the best follower.
 pub(crate) async fn transfer(
     context: &Context,
     request: &ApiRequest<'_>,
@@ -102,7 +102,7 @@ pub(crate) async fn deleting<T, E: Display>(
     // Writes of keys are answered before the state is committed.
     let watches = context.cluster.consensus.watches();
     watches.applied_what_was_answered().await;
-    // Counted before, because a follower applies the deletion only after its client has the answer.
+    // Counted before, because a follower applies the deletion only after its client has the response.
     let found = keys_under(context, prefixes).unwrap_or(0);
     if found == 0 {
         return proposed.await;
@@ -134,7 +134,7 @@ fn keys_under(context: &Context, prefixes: &[&[u8]]) -> Result<u64, StateError> 
     Ok(u64::try_from(found).unwrap_or(u64::MAX))
 }
 
-/// Returns the top-level folder of the first prefix.
+/// Returns the top-level prefix of the first prefix.
 fn folder(prefixes: &[&[u8]]) -> String {
     let top = prefixes.first().and_then(|prefix| prefix.split(|byte| *byte == b'/').next());
     quoted(top.unwrap_or_default())
@@ -154,7 +154,7 @@ fn describe(prefixes: &[&[u8]], gone: Option<u64>) -> String {
     gone.map_or_else(|| keys.clone(), |gone| format!("{keys}: about {gone}"))
 }
 
-/// Returns the differences of the second JSON object from the first as `name=value`. A member that it lacks has its default.
+/// Returns the differences of the second JSON object from the first as `name=value`. A field that it lacks has its default.
 pub(crate) fn changes(before: &Value, after: &Value) -> String {
     let (Value::Object(before), Value::Object(after)) = (before, after) else { return String::new() };
     let changed = after.iter().filter(|(name, value)| before.get(*name) != Some(value));

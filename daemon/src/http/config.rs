@@ -160,9 +160,9 @@ pub struct Cluster {
     pub issuer: Issuer,
     /// The certificates of this node.
     pub certificates: CertificateStatus,
-    /// When each host with an agent was heard last.
+    /// When each agent was heard last.
     pub liveness: AgentLiveness,
-    /// Answers DNS queries of hosts without a server.
+    /// Answers DNS queries of agents.
     pub agent_dns: AgentDns,
     /// The shortest TTL of a new session.
     pub session_ttl_min: Duration,

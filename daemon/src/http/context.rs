@@ -71,7 +71,7 @@ pub(crate) struct Context {
     pub(crate) blocking: Blocking,
     /// Counts how often each signed token was exchanged for an access token, by the token's hash.
     pub(crate) logins: Mutex<Attempts<[u8; 32]>>,
-    /// The hosts without a server that use this node.
+    /// The agents that use this node.
     pub(crate) contacts: LastContacts,
     /// Owns tasks that outlive their request.
     pub(crate) tasks: TaskTracker,
@@ -79,10 +79,10 @@ pub(crate) struct Context {
     pub(crate) stop: CancellationToken,
 }
 
-/// The answer for all clients that share a question. `None`: it is too long to be shared.
+/// The response for all clients that share a query. `None`: it is too long to be shared.
 pub(crate) type SharedAnswer = Result<Option<Response<Bytes>>, NoResponse>;
 
-/// A host without a server. It answers requests about itself, and forwards all others.
+/// An agent. It answers requests about itself, and forwards all others.
 pub(crate) struct AgentNode {
     pub(crate) host: Host,
     /// The services and checks of this host.
@@ -95,7 +95,7 @@ pub(crate) struct AgentNode {
     pub(crate) leaves: Arc<AtomicBool>,
     /// Accepts the request to join with another token.
     pub(crate) lobby: EntryHandle,
-    /// The rights of clients, as servers have returned them.
+    /// The permissions of clients, as servers have returned them.
     pub(crate) rights: KnownRights,
     /// Sends the requests of clients to a server.
     pub(crate) relay: Relay,
@@ -234,7 +234,7 @@ impl Context {
         let asked = headers::says(request.headers, name::LEADER_REDIRECT, "1")
             || request.query.first("leader_redirect") == Some(b"1");
         let how = if asked { NonLeaderWrites::Redirect } else { self.host.config.non_leader_writes };
-        // The clients of a host without a server cannot reach the leader.
+        // The clients of an agent cannot reach the leader.
         let is_of_agent = request.client.agent().is_some();
         if how == NonLeaderWrites::Forward || is_of_agent || self.contact().is_leader {
             return Ok(None);

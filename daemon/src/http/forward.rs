@@ -1,7 +1,7 @@
-//! Forwards requests of clients from a host without a server to a server.
+//! Forwards requests of clients from an agent to a server.
 //!
-//! Nearly all of them are sent unchanged. Equal blocking queries share one request. Reads that may be stale get their last answer while it is
-//! kept current, and if no server answers them.
+//! Nearly all of them are sent unchanged. Equal blocking queries share one request. Reads that may be stale get their last response while it
+//! is kept current, and if no server answers them.
 
 use crate::http::context::{AgentNode, ApiRequest, SharedAnswer};
 use crate::http::limits::LiveLimits;
@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 const SHORT: Limit = Limit { bytes_max: 64 << 10, advice: "" };
 /// While this host stops, a blocking query waits this long for the current data.
 const LAST_READ_TIMEOUT: Duration = Duration::from_millis(600);
-/// The routes whose answers can be kept current.
+/// The routes whose responses can be kept current.
 const FOLLOWED: [&str; 4] = ["/v1/catalog/", "/v1/health/", "/v1/kv/", "/v1/session/"];
 
 /// Returns the response of a server, or an equal one.
@@ -50,7 +50,7 @@ pub(crate) async fn forward(agent: &AgentNode, route: &Route, request: &ApiReque
         return Err(failed(NoResponse::NoServer));
     }
     let Some(read) = read else {
-        // Another server may have to get the request. A client that sends slowly takes no place meanwhile.
+        // Another server may have to get the request. A client that sends slowly takes no slot meanwhile.
         let body = if body.is_short(SHORT) { Upload::of(upload::read(body, SHORT).await?) } else { body };
         let request = unchanged(route.method, request, body);
         return agent.relay.send(request, WHOLE_BYTES_MAX, None).await.map_err(failed);
@@ -125,24 +125,24 @@ pub(crate) fn no_leader(waited: Duration) -> ApiError {
 enum Waits {
     No,
     Alone,
-    /// Equal reads can share the answer.
+    /// Equal reads can share the response.
     Shared,
 }
 
-/// A read that waits, or whose answer is kept.
+/// A read that waits, or whose response is cached.
 struct Read<'r> {
     request: &'r ApiRequest<'r>,
     options: ReadOptions,
     forwarded: ForwardedRead,
     waits: Waits,
-    /// Identifies the kept answer. `None`: the client accepts none.
+    /// Identifies the cached response. `None`: the client accepts none.
     kept_as: Option<Digest>,
     /// The limit of the header `Cache-Control`.
     age_max: Option<Duration>,
 }
 
 impl<'r> Read<'r> {
-    /// Returns `None` for a request that does not wait, and whose answer is not kept.
+    /// Returns `None` for a request that does not wait, and whose response is not cached.
     fn of(agent: &AgentNode, route: &Route, request: &'r ApiRequest<'r>, reach: Reach) -> Option<Read<'r>> {
         if route.method != Method::Get || route.reads != Reads::Blocking {
             return None;
@@ -167,18 +167,18 @@ impl<'r> Read<'r> {
         Some(Read { request, options, forwarded: stale.unwrap_or(forwarded), waits, kept_as, age_max })
     }
 
-    /// Returns the last answer of a server, if the client accepts its age.
+    /// Returns the last response of a server, if the client accepts its age.
     fn kept(&self, agent: &AgentNode) -> Option<Response<Body>> {
         self.accepted(agent, agent.relay.kept.find(&self.kept_as?, agent.upstream.revoked(), Instant::now())?)
     }
 
-    /// Returns the same, unless the client knows this answer. If it waits for a change, it would ask again at once.
+    /// Returns the same, unless the client knows this response. If it waits for a change, it would ask again at once.
     fn news(&self, agent: &AgentNode) -> Option<Response<Body>> {
         let seen = self.options.seen.map(HeaderValue::from);
         self.kept(agent).filter(|kept| seen.is_none() || kept.headers().get(name::INDEX) != seen.as_ref())
     }
 
-    /// Returns the answer that this host keeps current, if the client accepts its age.
+    /// Returns the response that this host keeps current, if the client accepts its age.
     fn current(&self, agent: &AgentNode) -> Option<Response<Body>> {
         let read = self.kept_as.filter(|_| self.waits == Waits::No)?;
         let upstream = &agent.upstream;
@@ -190,7 +190,7 @@ impl<'r> Read<'r> {
         (accepts_stale && self.age_max.is_none_or(|max| kept.age <= max)).then(|| kept.into_response())
     }
 
-    /// Begins to keep the answer current if clients repeat this read.
+    /// Begins to keep the response current if clients repeat this read.
     fn follow(&self, agent: &AgentNode) {
         let follower = self.kept_as.and_then(|read| agent.relay.kept.follow(read, Instant::now()));
         if let Some(follower) = follower {
@@ -200,8 +200,8 @@ impl<'r> Read<'r> {
     }
 }
 
-/// Returns whether a blocking query reports each change of the answer. On other routes, answers also depend on the time or are in random order.
-/// `near` causes a new order for each answer, so that clients use all instances.
+/// Returns whether a blocking query reports each change of the response. On other routes, responses also depend on the time or are in random
+/// order. `near` causes a new order for each response, so that clients use all instances.
 fn can_be_followed(route: &Route, request: &ApiRequest<'_>) -> bool {
     is_followed_family(route) && !request.query.has("near")
 }
@@ -216,14 +216,14 @@ fn consistency(agent: &AgentNode, request: &ApiRequest<'_>, options: ReadOptions
     options.consistency(default, || Contact::aged(false, age))
 }
 
-/// Sends a read for several clients. A long answer is not shared.
+/// Sends a read for several clients. A long response is not shared.
 async fn ask_for_all(relay: Relay, read: ForwardedRead, kept_as: Option<Digest>, limits: LiveLimits) -> SharedAnswer {
     let answer = body::copy(&relay.current(&read, kept_as).await?);
     // Counted once, regardless of the number of clients.
     Ok(answer.map(|answer| answer.map(|body| limits.count_final(body))))
 }
 
-/// Returns the answer to a blocking query. When this host stops, that is the current data.
+/// Returns the response to a blocking query. When this host stops, that is the current data.
 async fn blocking(agent: &AgentNode, read: &Read<'_>) -> Result<Response<Body>, NoResponse> {
     let _counted = Waiter::count(&agent.host.metrics.http.blocking_queries);
     let answered = async {
@@ -249,7 +249,7 @@ async fn blocking(agent: &AgentNode, read: &Read<'_>) -> Result<Response<Body>, 
     }
 }
 
-/// Returns the answer that clients with equal queries share. Returns `None` if it is too long for that, or if this host stops.
+/// Returns the response that clients with equal queries share. Returns `None` if it is too long for that, or if this host stops.
 async fn shared(agent: &AgentNode, read: &Read<'_>) -> Option<Result<Response<Body>, NoResponse>> {
     let relay = &agent.relay;
     let place = agent.questions.ask(

@@ -1,4 +1,4 @@
-//! A host without a server answers requests about itself from its own rows, and asks a server for everything else.
+//! An agent answers requests about itself from its own rows, and asks a server for everything else.
 
 use crate::acl::Guard;
 use crate::go_format::object;
@@ -30,7 +30,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
-/// Reports of checks use rights up to this age, because clients report often.
+/// Reports of checks use permissions up to this age, because clients report often.
 const RIGHTS_AGE_MAX: Duration = Duration::from_secs(30);
 /// A change that has to wait is judged within this time.
 const JUDGED_WITHIN: Duration = Duration::from_secs(1);
@@ -44,8 +44,8 @@ impl AgentNode {
         AgentContext { host, agent, servers: self, workers, stop }
     }
 
-    /// Refuses a client that lacks the right to the route as a whole. If the right depends on names, the handler checks it. Without access
-    /// control, only administrators of this host may control it, because nothing else distinguishes them from other clients.
+    /// Refuses a client that lacks the permission for the route as a whole. If the permission depends on names, the handler checks it.
+    /// Without access control, only administrators of this host may control it, because nothing else distinguishes them from other clients.
     pub(crate) async fn admit(&self, route: &Route, request: &ApiRequest<'_>) -> Result<(), ApiError> {
         let Some((resource, level)) = right(route.acl) else { return Ok(()) };
         let guard = self.guard(request, Duration::ZERO).await?;
@@ -67,7 +67,7 @@ impl AgentNode {
         Ok(parsed::<ModeAnswer>(&succeeded(response)?)?.administration)
     }
 
-    /// Returns what the client may do. `age_max`: how old the answer of a server may be.
+    /// Returns what the client may do. `age_max`: how old the response of a server may be.
     async fn guard(&self, request: &ApiRequest<'_>, age_max: Duration) -> Result<Guard, ApiError> {
         if matches!(request.client, Client::Local(_)) {
             return Ok(Guard::OPEN);
@@ -76,8 +76,8 @@ impl AgentNode {
         Ok(Guard::on_agent(&rights, &self.rights.refusals, self.host.clock))
     }
 
-    /// Checks whether the client may make these changes later. Returns `false` if this host learns neither the rights of the client nor its
-    /// own rows soon, because no server answers.
+    /// Checks whether the client may make these changes later. Returns `false` if this host learns neither the permissions of the client
+    /// nor its own rows soon, because no server answers.
     pub(crate) async fn judge(&self, request: &ApiRequest<'_>, changes: &[HostChange<'_>]) -> Result<bool, ApiError> {
         match timeout(JUDGED_WITHIN, self.check(request, RIGHTS_AGE_MAX, changes)).await {
             Ok(Ok(())) => Ok(true),
@@ -86,7 +86,7 @@ impl AgentNode {
         }
     }
 
-    /// Refuses a client that lacks a right to one of these changes. `age_max`: as for [`AgentNode::guard`].
+    /// Refuses a client that lacks a permission for one of these changes. `age_max`: as for [`AgentNode::guard`].
     async fn check(
         &self,
         request: &ApiRequest<'_>,
@@ -100,10 +100,10 @@ impl AgentNode {
         RightsChecker { guard, rows: self.rows().await?, host: &self.host.node_name }.check(changes)
     }
 
-    /// Returns the rights of the token in the request. While no server answers, the last known ones count.
+    /// Returns the permissions of the token in the request. While no server answers, the last known ones count.
     async fn rights_of(&self, request: &ApiRequest<'_>, age_max: Duration) -> Result<Arc<AgentRights>, ApiError> {
         let who = rights::who(request.client, &request.query, request.headers);
-        // Read before the question is sent, because clients may lose rights in the meantime.
+        // Read before the request is sent, because clients may lose permissions in the meantime.
         let revoked = self.upstream.revoked();
         let known = self.rights.of(who, revoked, self.host.clock.wall().as_millis());
         if let Some((rights, age)) = &known
@@ -129,7 +129,7 @@ impl AgentNode {
         }
     }
 
-    /// Sends a question of this host to a server, with the token of the client. Does not wait if no server answers.
+    /// Sends a request of this host to a server, with the token of the client. Does not wait if no server answers.
     async fn ask(
         &self,
         request: &ApiRequest<'_>,
@@ -198,7 +198,7 @@ impl Servers for AgentNode {
     fn refuse_elsewhere<'a>(&'a self, request: &'a ApiRequest<'a>, sought: Sought<'a>) -> Answer<'a, ()> {
         Box::pin(async move {
             let (what, id) = sought.parts();
-            // No service or check has such an id, and the path of the question has a maximum length.
+            // No service or check has such an id, and the path of the request has a maximum length.
             if id.len() > NAME_BYTES_MAX {
                 return Ok(());
             }
@@ -230,7 +230,7 @@ impl Servers for AgentNode {
                 }
                 None => ("/v1/internal/agent/leave", Vec::new()),
             };
-            // This host may learn that it was removed before the answer arrives.
+            // This host may learn that it was removed before the response arrives.
             self.leaves.store(member.is_none(), Ordering::Relaxed);
             let answer = self.ask(request, Method::POST, path, body.into()).await.and_then(succeeded);
             self.leaves.store(member.is_none() && answer.is_ok(), Ordering::Relaxed);
@@ -242,7 +242,7 @@ impl Servers for AgentNode {
     fn renew_metrics(&self) {}
 }
 
-/// Returns the answer of a server, or its error.
+/// Returns the response of a server, or its error.
 fn succeeded(answer: Response<Bytes>) -> Result<Response<Bytes>, ApiError> {
     if answer.status().is_success() {
         return Ok(answer);

@@ -1,8 +1,8 @@
-//! Checks the rights of the client for each request, before it reads or changes anything.
+//! Checks the permissions of the client for each request, before it reads or changes anything.
 //!
 //! A read is checked against the state that it reads. A change is checked against the state that this node knows, and carries the index of
-//! that state. If rights were revoked since then, the state machine refuses the change, and it is checked again. This also applies while
-//! access control is off, because this node may not know yet that it was switched on.
+//! that state. If permissions were revoked since then, the state machine refuses the change, and it is checked again. This also applies
+//! while access control is off, because this node may not know yet that it was switched on.
 
 use crate::acl::{Access, Caller, Guard, Principal};
 use crate::http::config::{Host, USUAL_SOCKET};
@@ -27,9 +27,9 @@ const ANYBODY: &[u8] = b"anonymous";
 const TOKEN: &str = "x-consul-token";
 const BEARER: &[u8] = b"bearer ";
 
-/// How often a change is checked again because other clients lost rights at the same time.
+/// How often a change is checked again because other clients lost permissions at the same time.
 const TRIES_MAX: u32 = 20;
-/// How long this node may take to apply the entry that revoked the rights.
+/// How long this node may take to apply the entry that revoked the permissions.
 const APPLY_MAX: Duration = Duration::from_secs(1);
 
 /// Returns the identity of the client.
@@ -68,7 +68,7 @@ pub(crate) fn with_default_token(
     let token = token.as_deref()?;
     let applies = match client {
         Client::Remote(_) | Client::Encrypted(..) => true,
-        // The admin socket of an agent has no permissions to the data of the cluster.
+        // The admin socket of an agent has no permissions for the data of the cluster.
         Client::Local(_) => matches!(node, NodeState::Agent(_)) && is_about_data(route),
         Client::Agent(_) => false,
     };
@@ -93,7 +93,7 @@ pub(crate) fn hash(secret: &[u8]) -> [u8; 32] {
     Sha256::digest(secret).into()
 }
 
-/// Returns the right that a route needs as a whole, or `None` if the right depends on the request.
+/// Returns the permission that a route needs as a whole, or `None` if the permission depends on the request.
 pub(crate) fn right(acl: Acl) -> Option<(Resource, Level)> {
     let (resource, level) = match acl {
         Acl::Read(resource) => (resource, Level::Read),
@@ -113,13 +113,13 @@ pub(crate) fn right(acl: Acl) -> Option<(Resource, Level)> {
 }
 
 impl Context {
-    /// Returns the rights of the client, as far as this node knows them.
+    /// Returns the permissions of the client, as far as this node knows them.
     pub(crate) fn guard(&self, request: &ApiRequest<'_>) -> Result<Guard, ApiError> {
         let view = self.cluster.consensus.state().view()?;
         Ok(self.cluster.access.guard(request.asker, &view)?)
     }
 
-    /// Returns the rights of the client, including every change of rights that was acknowledged before this request.
+    /// Returns the permissions of the client, including every change of permissions that was acknowledged before this request.
     pub(crate) async fn fresh_guard(&self, request: &ApiRequest<'_>) -> Result<Guard, ApiError> {
         // An error may be due to a token that this node does not know yet.
         if let Ok(guard) = self.guard(request)
@@ -131,10 +131,10 @@ impl Context {
         Ok(self.cluster.access.guard(request.asker, &view)?)
     }
 
-    /// Reads the rights of the client through the leader, even if access control is off as far as this node knows. It may have been
+    /// Reads the permissions of the client through the leader, even if access control is off as far as this node knows. It may have been
     /// switched on since.
     async fn newest_guard(&self, route: &Route, request: &ApiRequest<'_>) -> Result<Guard, ApiError> {
-        // Without a leader, operators must still be able to save the data of this node, with the rights that it knows.
+        // Without a leader, operators must still be able to save the data of this node, with the permissions that it knows.
         if route.writes == Writes::No && !self.contact().known_leader {
             return self.guard(request);
         }
@@ -149,8 +149,8 @@ impl Context {
         }
     }
 
-    /// Refuses a client that lacks the right to the route as a whole. If the right depends on names, the handler checks it. Returns the index
-    /// of the rights that were checked, for [`Context::admit_answer`].
+    /// Refuses a client that lacks the permission for the route as a whole. If the permission depends on names, the handler checks it.
+    /// Returns the index of the permissions that were checked, for [`Context::admit_answer`].
     pub(crate) async fn admit(&self, route: &Route, request: &ApiRequest<'_>) -> Result<Index, ApiError> {
         if route.acl == Acl::AgentHost && request.client.agent().is_none() {
             return Err(ApiError::forbidden("only an agent may send this request"));
@@ -172,9 +172,9 @@ impl Context {
         Ok(guard.index())
     }
 
-    /// Refuses the answer to a read if the client has no right to the route any more. The handler read the data after the client was
-    /// admitted. A restore may have switched access control on in between, and the answer would show what it protects. The state of this node
-    /// is at least as new as the data in the answer. `admitted`: the index of the rights that were checked before.
+    /// Refuses the response to a read if the client has no permission for the route any more. The handler read the data after the client was
+    /// admitted. A restore may have switched access control on in between, and the response would show what it protects. The state of this
+    /// node is at least as new as the data in the response. `admitted`: the index of the permissions that were checked before.
     pub(crate) fn admit_answer(
         &self,
         route: &Route,
@@ -189,14 +189,14 @@ impl Context {
         if guard.index() == admitted { Ok(()) } else { self.judge(route, request, &guard) }
     }
 
-    /// Checks the right to the route as a whole.
+    /// Checks the permission for the route as a whole.
     fn judge(&self, route: &Route, request: &ApiRequest<'_>, guard: &Guard) -> Result<(), ApiError> {
         let Some((resource, level)) = right(route.acl) else { return Ok(()) };
         let name = if resource == Resource::Agent { request.node_name } else { "" };
         if level == Level::Write && !matches!(request.client, Client::Local(_)) {
             self.keep_to_hosts(request, guard, (resource, name))?;
         }
-        // Join tokens and restores could also be used to gain rights later.
+        // Join tokens and restores could also be used to gain permissions later.
         if resource == Resource::Acl {
             guard.require_strictly(level)?;
         } else {
@@ -206,7 +206,7 @@ impl Context {
     }
 
     /// Restricts the administration of new clusters from packages to the administrators of a host, until access control grants it to other
-    /// clients. Clients of a host without a server always need a token for it.
+    /// clients. Clients of an agent always need a token for it.
     fn keep_to_hosts(
         &self,
         request: &ApiRequest<'_>,
@@ -222,7 +222,7 @@ impl Context {
         Ok(guard.insist(resource, name.as_bytes(), Level::Write)?)
     }
 
-    /// Returns the error for a client that is no administrator of this node. A client of a host without a server has to use a server.
+    /// Returns the error for a client that is no administrator of this node. A client of an agent has to use a server.
     pub(crate) fn only_for_administrators(&self, request: &ApiRequest<'_>, what: &str, or: &str) -> ApiError {
         if request.client.agent().is_none() {
             return only_for_administrators(&self.host, what, or);
@@ -279,7 +279,7 @@ pub(crate) fn only_for_administrators(host: &Host, what: &str, or: &str) -> ApiE
     ApiError::forbidden(format!("Permission denied: only administrators of a node may {what}; {how}{or}"))
 }
 
-/// Proposes changes on behalf of a client, if it has the rights to them. Cheap to clone.
+/// Proposes changes on behalf of a client, if it has the permissions for them. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Changes {
     consensus: Consensus,
@@ -301,9 +301,9 @@ enum Origin {
     Host(Arc<str>),
 }
 
-/// The result of a check of rights.
+/// The result of a check of permissions.
 struct Judged {
-    /// The index of the newest change that revoked rights.
+    /// The index of the newest change that revoked permissions.
     known: Index,
     /// The accessor of the client's token.
     accessor: Option<[u8; 16]>,
@@ -332,7 +332,7 @@ impl Changes {
         Some(By { author, keep: if is_short { Keep::Nothing } else { self.keep } })
     }
 
-    /// For changes of rights: a change that is based on older data must not restore something that was deleted since.
+    /// For changes of permissions: a change that is based on older data must not restore something that was deleted since.
     pub(crate) fn bound(self) -> Changes {
         Changes { is_bound: true, ..self }
     }
@@ -367,7 +367,7 @@ impl Changes {
         };
         for _ in 0..TRIES_MAX {
             if judged.is_err() {
-                // This node may not know yet which rights the client was granted.
+                // This node may not know yet which permissions the client was granted.
                 let permit = self.consensus.permit(Consistency::Leader).await.map_err(ApiError::from)?;
                 judged = self.judge(&self.consensus.view(&permit).map_err(ApiError::from)?, &allows);
             }
@@ -385,7 +385,7 @@ impl Changes {
         Err(ApiError::conflict(text).into())
     }
 
-    /// Checks the rights of the client.
+    /// Checks the permissions of the client.
     fn judge<E: From<ApiError>>(
         &self,
         view: &View,

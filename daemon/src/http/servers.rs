@@ -28,19 +28,19 @@ pub(crate) struct AgentContext<'c> {
     pub(crate) stop: &'c CancellationToken,
 }
 
-/// The answer of a server, or an error for the client.
+/// The response of a server, or an error for the client.
 pub(crate) type Answer<'a, T> = BoxFuture<'a, Result<T, ApiError>>;
 
-/// The questions of a host to the servers of its cluster. A member answers them itself (`local_view`), and a host without a server asks one
+/// The requests of a host to the servers of its cluster. A member answers them itself (`local_view`), and an agent asks one
 /// (`remote_view`).
 pub(crate) trait Servers: Send + Sync {
-    /// Returns the rights of the client, as far as this host knows them.
+    /// Returns the permissions of the client, as far as this host knows them.
     fn known_rights<'a>(&'a self, request: &'a ApiRequest<'a>) -> Answer<'a, Guard>;
 
-    /// Returns the rights of the client, including every change of rights that was acknowledged before this request.
+    /// Returns the permissions of the client, including every change of permissions that was acknowledged before this request.
     fn rights<'a>(&'a self, request: &'a ApiRequest<'a>) -> Answer<'a, Guard>;
 
-    /// Returns whether the cluster checks the rights of clients.
+    /// Returns whether the cluster checks the permissions of clients.
     fn has_access_control<'a>(&'a self, request: &'a ApiRequest<'a>) -> Answer<'a, bool>;
 
     /// Checks whether the client may make all these changes on this host. Before a registration, waits until the catalog has the host.
@@ -52,7 +52,7 @@ pub(crate) trait Servers: Send + Sync {
     /// Describes this host as Consul's agent describes itself.
     fn describe(&self) -> Answer<'_, AgentSelf>;
 
-    /// Returns every member of the cluster, and every host with an agent. A host without a server only learns of those that the client may
+    /// Returns every member of the cluster, and every agent. An agent only learns of those that the client may
     /// see.
     fn members<'a>(&'a self, request: &'a ApiRequest<'a>) -> Answer<'a, Vec<AgentMember>>;
 

@@ -1,4 +1,4 @@
-//! How long a host without a server may keep an answer for an outage. Servers describe this in headers of each answer that it may keep.
+//! How long an agent may cache a response for an outage. Servers describe this in headers of each response that it may cache.
 
 use crate::http::protocol::headers::name;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
@@ -8,14 +8,14 @@ use std::time::Duration;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Validity {
-    /// The index of the state from which the answer was read. The client may have lost rights after it.
+    /// The index of the state from which the response was read. The client may have lost permissions after it.
     pub(crate) state: Index,
     /// How long the client's token is still valid; `None`: it does not expire.
     pub(crate) left: Option<Duration>,
 }
 
 impl Validity {
-    /// Adds the headers to an answer.
+    /// Adds the headers to a response.
     pub(crate) fn put(self, headers: &mut HeaderMap) {
         headers.insert(name::STATE, HeaderValue::from(self.state.get()));
         if let Some(left) = self.left {
@@ -23,14 +23,15 @@ impl Validity {
         }
     }
 
-    /// Reads the headers of an answer. Returns `None` if the answer must not be kept.
+    /// Reads the headers of a response. Returns `None` if the response must not be cached.
     pub(crate) fn of(headers: &HeaderMap) -> Option<Validity> {
         let number = |name: HeaderName| headers.get(name)?.to_str().ok()?.parse::<u64>().ok();
         let state = Index::new(number(name::STATE)?);
         Some(Validity { state, left: number(name::VALID_FOR).map(Duration::from_millis) })
     }
 
-    /// Returns whether the client may still have the answer. `revoked`: the index of the newest change that took rights from clients.
+    /// Returns whether the client may still have the response. `revoked`: the index of the newest change that took permissions from
+    /// clients.
     pub(crate) fn holds(self, revoked: Index, age: Duration) -> bool {
         self.state >= revoked && self.left.is_none_or(|left| age < left)
     }

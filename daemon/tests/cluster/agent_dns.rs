@@ -1,18 +1,18 @@
-//! DNS on hosts without a server, which answer repeated queries themselves.
+//! DNS on agents, which answer repeated queries themselves.
 
 use crate::support::agents::{NAME, addresses, agents, join, register, servers, token_of, wait_addresses};
 use crate::support::wait::so;
 use crate::support::{Node, wait_until};
 use serde_json::json;
 
-/// Returns how many DNS queries hosts without a server have forwarded to this one.
+/// Returns how many DNS queries agents have forwarded to this one.
 fn forwarded(server: &Node) -> Result<f64, String> {
     server.metric("konsul_http_requests_total", "/v1/internal/agent/dns\"")
 }
 
 /// Waits until the host needs no server for this question.
 fn wait_alone(host: &Node, server: &Node) {
-    wait_until(&format!("{} answers without a server", host.name), || {
+    wait_until(&format!("{} answers from its cache", host.name), || {
         let before = forwarded(server)?;
         for _ in 0..20 {
             addresses(host, NAME)?;

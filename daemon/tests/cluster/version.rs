@@ -13,7 +13,7 @@ use konsuld::watch::Watches;
 use openraft::storage::RaftLogStorage;
 use std::process::Command;
 
-/// Exit code of a program that is too old for its cluster. A restart does not help.
+/// Exit code of a binary that is too old for its cluster. A restart does not help.
 const TOO_OLD: i32 = 5;
 
 /// Appends an entry to the log of a stopped node, as if a newer leader had sent it.
@@ -51,7 +51,7 @@ fn an_unknown_command_stops_the_node_before_it_is_applied_and_a_restart_does_not
     (0..20).for_each(|n| assert!(node.client().put(&format!("k/{n}"), "", b"v").unwrap().is_true()));
     let before = read_all(node, "k/");
     node.terminate();
-    // The kind of this command is not known to any program.
+    // The kind of this command is not known to any binary.
     append(node, &[1, 99, 7]);
     for _ in 0..2 {
         node.start();
@@ -60,7 +60,7 @@ fn an_unknown_command_stops_the_node_before_it_is_applied_and_a_restart_does_not
         assert_eq!(status.code(), Some(TOO_OLD), "{}", tail(&log, 5));
         assert!(log.contains("this binary is too old for its cluster") && log.contains("99"), "{}", tail(&log, 5));
     }
-    // Nothing of the command was applied: the data is unchanged, so a program that knows the command can continue.
+    // Nothing of the command was applied: the data is unchanged, so a binary that knows the command can continue.
     let state = node.state_dir.join("gen-1");
     let bytes = std::fs::read(state.join("data.mdb")).unwrap();
     assert!(before.keys().all(|key| bytes.windows(key.len()).any(|window| window == key.as_bytes())));

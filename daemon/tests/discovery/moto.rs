@@ -29,7 +29,7 @@ impl<T: DeserializeOwned> Moto<T> {
 }
 
 impl<T> Moto<T> {
-    /// Sends a command to the script, and returns its answer after the command is done.
+    /// Sends a command to the script, and returns its response after the command is done.
     pub(crate) fn say(&mut self, what: &str) -> String {
         writeln!(self.stdin.as_mut().unwrap(), "{what}").unwrap();
         line(&mut self.stdout)

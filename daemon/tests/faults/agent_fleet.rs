@@ -1,4 +1,4 @@
-//! Agents as operators see them: the list of hosts, the services that these may have, and a new authority of the cluster.
+//! Agents as operators see them: the list of hosts, the services that these may have, and a new CA of the cluster.
 
 use crate::support::agents::{agents, register, wait_ready, wait_status};
 use crate::support::ask;
@@ -99,7 +99,7 @@ fn an_agent_that_restarts_while_the_authority_is_replaced_finds_its_servers() {
         wait_ready(agent);
     };
     konsulctl::done(server, "ca rotate");
-    wait_until("the new authority is the only one", || {
+    wait_until("the new CA is the only one", || {
         restart();
         let status: Value = serde_json::from_str(&konsulctl::done(server, "ca status --json")).unwrap();
         so(status["rotating"] == false, status.to_string())

@@ -36,7 +36,7 @@ fn changes_without_a_server_wait_and_are_made_later_with_the_rights_of_their_cli
     }
     let told = konsulctl::done(agent, "services register --name cli");
     assert_eq!(told, "not registered yet: cli; the change waits until a server answers");
-    // The agent knows that clients without a token have no rights.
+    // The agent knows that clients without a token have no permissions.
     assert_eq!(ask(agent, "", "PUT /v1/agent/service/register", db).status, 403);
     let invalid = ask(agent, &root, "PUT /v1/agent/service/register", "{}");
     assert_eq!(invalid.status, 400, "{invalid}");

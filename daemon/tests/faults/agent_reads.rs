@@ -1,4 +1,4 @@
-//! Reads through an agent: many clients share one blocking query, and kept answers replace the servers during an outage.
+//! Reads through an agent: many clients share one blocking query, and cached responses replace the servers during an outage.
 
 use crate::support::agents::{agents, register, wait_status};
 use crate::support::ask;
@@ -125,7 +125,7 @@ fn a_stale_read_gets_the_last_answer_to_its_token_while_no_server_answers() {
         let reply = get(agent, read);
         so(reply.status == 200, reply.to_string())
     });
-    assert_eq!(get(agent, stale).header("Age"), None, "a kept answer");
+    assert_eq!(get(agent, stale).header("Age"), None, "a cached response");
 }
 
 #[test]
@@ -151,9 +151,9 @@ fn a_kept_answer_ends_with_the_token_of_its_client() {
     let [deleted, spare, other] =
         [(); 3].map(|()| done("PUT /v1/acl/token", &json!({ "Policies": [{ "Name": "reader" }] })));
     assert_eq!(read(&deleted), 200);
-    // The agent's request for its own rows is answered when clients lose rights.
+    // The agent's request for its own rows is answered when clients lose permissions.
     let answers = || server.metric("konsul_http_requests_total", "/v1/internal/agent/rows");
-    // The first answer may be about an earlier change, and the second one contains the deletion of the first token in any case.
+    // The first response may be about an earlier change, and the second one contains the deletion of the first token in any case.
     for token in [&deleted, &spare] {
         let before = answers().unwrap();
         let delete = format!("DELETE /v1/acl/token/{}", token["AccessorID"].as_str().unwrap());
@@ -198,14 +198,14 @@ impl StaleReader<'_> {
             let requests = |server: &&Node| server.metric("konsul_http_requests_total", SERVICE_ROUTE).unwrap_or(0.0);
             servers.iter().map(requests).sum()
         };
-        wait_until("the agent answers without a server", || {
+        wait_until("the agent answers from its cache", || {
             let before = forwarded();
             let are_local = (0..50).all(|_| self.read().header("Age").is_some());
             so(are_local && forwarded() == before, "reads are forwarded")
         });
     }
 
-    /// Changes the status of the service, and waits until the answer has so many instances.
+    /// Changes the status of the service, and waits until the response has so many instances.
     fn wait_changed(&self, root: &str, change: &str, instances: usize) {
         let reply = ask(self.agent, root, &format!("PUT /v1/agent/check/{change}/beat"), "");
         assert_eq!(reply.status, 200, "{reply}");

@@ -1,4 +1,4 @@
-//! Measures the data that a host with an agent and many services receives from the servers.
+//! Measures the data that an agent and many services receives from the servers.
 
 use crate::support::agents::{join, register, token_of, wait_ready, wait_status};
 use crate::support::ask;
@@ -42,7 +42,7 @@ fn a_host_with_many_services_receives_only_changed_rows() {
         let known = received(agent);
         let reply = ask(server, "", "PUT /v1/catalog/register", &body);
         assert_eq!(reply.status, 200, "{reply}");
-        // Otherwise one answer could contain several changes.
+        // Otherwise one response could contain several changes.
         wait_until("the agent has received the change", || so(received(agent) > known, "it has received nothing"));
     }
     let last = format!("service:service-{}", CHANGES - 1);

@@ -17,7 +17,7 @@ use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The number of agents, at most 250. With optimized programs, 100 fit on two cores.
+/// The number of agents, at most 250. With optimized binaries, 100 fit on two cores.
 const AGENTS: &str = "KONSUL_TEST_AGENT_PROCESSES";
 /// All agents start on one machine, which takes longer than on hosts of their own. So requests wait longer for a server.
 const RAFT: &str = "hold = \"30s\"\npropose_timeout = \"30s\"";
@@ -30,7 +30,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// The paths that the clients read in turn.
 const READS: [&str; 3] = ["/v1/health/service/consul", "/v1/kv/color?raw", "/v1/catalog/service/consul"];
 
-/// Reads through an agent until `running` is dropped. Counts the answers, and returns the longest time that one took.
+/// Reads through an agent until `running` is dropped. Counts the responses, and returns the longest time that one took.
 fn read(agent: &Node, running: &Weak<()>, answers: &AtomicUsize) -> Duration {
     let mut longest = Duration::ZERO;
     for path in READS.iter().cycle().take_while(|_| running.strong_count() > 0) {
@@ -54,7 +54,7 @@ fn wait_answers(answers: &AtomicUsize, more: usize) {
     });
 }
 
-/// Restarts an agent with another program, and registers a service through it.
+/// Restarts an agent with another binary, and registers a service through it.
 fn upgrade(agent: &Node, program: &Path) {
     agent.install(program);
     agent.terminate();
@@ -78,7 +78,7 @@ fn wait_instances(server: &Node, service: &str, count: usize) -> BTreeMap<String
     })
 }
 
-/// Starts three servers, and agents whose sockets this process holds. Each host with an agent has the service `web`.
+/// Starts three servers, and agents whose sockets this process holds. Each agent has the service `web`.
 fn start(agents: usize) -> Cluster {
     let entry = Entry::Own(CLUSTER.to_owned());
     let cluster = entered(Options { nodes: 3, spare: agents, raft: RAFT, entry, ..Options::default() });

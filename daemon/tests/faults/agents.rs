@@ -34,7 +34,7 @@ fn a_client_of_an_agent_gets_every_answer_while_a_server_is_killed() {
     let agent = &cluster.spare[0];
     let mut client = agent.client();
     assert!(client.put("a", "", b"kept").unwrap().is_true());
-    // The agent forwards this request, so the answer names the server that it uses.
+    // The agent forwards this request, so the response names the server that it uses.
     let server = &cluster.nodes[cluster.position(&agent.status().unwrap().node.name)];
     let mut longest = Duration::ZERO;
     thread::scope(|scope| {

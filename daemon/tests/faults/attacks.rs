@@ -115,7 +115,7 @@ impl Attacker {
         assert!(heard.len() < 16, "an alert at most: {heard:02x?}");
     }
 
-    /// Returns a certificate for a member's id and name, signed by the attacker's own authority. `roots` are the authorities that the
+    /// Returns a certificate for a member's id and name, signed by the attacker's own CA. `roots` are the CAs that the
     /// attacker claims to trust.
     fn forged(&self, roots: Vec<rustls::pki_types::CertificateDer<'static>>) -> Transport {
         let now_ms = Clock::start().wall().as_millis();
@@ -202,7 +202,7 @@ fn tries_tokens(evil: &Attacker, leader: &Node, good: &Token) {
     wait_audited(leader, "peer.refused", "alert");
 }
 
-/// Tries a certificate from another authority of the same name, and a stolen one of another node.
+/// Tries a certificate from another CA of the same name, and a stolen one of another node.
 fn tries_certificates(evil: &Attacker, leader: &Node, cluster: &Cluster) {
     let real = IdentityFiles::in_data_dir(&cluster.nodes[1].data_dir).load().unwrap().unwrap();
     evil.calls(evil.forged(real.roots.clone()), 2, "n2");

@@ -1,4 +1,4 @@
-//! An authority that issues certificates for half a minute, tested for two and a half minutes under load. Runs in parallel with the other tests.
+//! A CA that issues certificates for half a minute, tested for two and a half minutes under load. Runs in parallel with the other tests.
 
 use crate::support::cluster::Entry;
 use crate::support::konsulctl;
@@ -73,7 +73,7 @@ fn authorities(node: &Node) -> CaStatus {
     serde_json::from_str(&konsulctl::done(node, "ca status --json")).unwrap()
 }
 
-/// Checks that each node has a valid certificate of this authority, and reports it in its status and metrics.
+/// Checks that each node has a valid certificate of this CA, and reports it in its status and metrics.
 fn assert_certified(nodes: &[Node], authority: u64) {
     for node in nodes {
         let own = node.status().unwrap().node.certificate.expect("a certificate");
@@ -112,7 +112,7 @@ fn renewed_certificates_and_a_new_authority_fail_no_request_in_five_lifetimes() 
         assert_certified(&cluster.nodes, if rotated.is_some() { 2 } else { 1 });
         if rotated.is_none() && began.elapsed() > FIVE_LIVES / 2 {
             konsulctl::done(&cluster.nodes[1], "ca rotate");
-            wait_until("the new authority is the only one", || {
+            wait_until("the new CA is the only one", || {
                 let ca = authorities(&cluster.nodes[2]);
                 let only = |ca: &CaStatus| ca.authorities.len() == 1 && ca.authorities[0].stage == CaStage::Active;
                 so(!ca.rotating && only(&ca) && ca.authorities[0].number == 2, format!("{ca:?}"))

@@ -1,4 +1,4 @@
-//! Archives of a running cluster. Each archive contains the state of one moment, and a restore never lets an index go back.
+//! Archives of a running cluster. Each archive contains the state at one point in time, and a restore never lets an index go back.
 
 use crate::support::archives::{archive, assert_registered, ctl, export, put, register, restore, verify};
 use crate::support::ctl::konsulctl;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use tempfile::TempDir;
 
-/// An address without a server.
+/// An address on which nothing listens.
 const NOBODY: &str = "http://127.0.0.1:1";
 
 struct Report {

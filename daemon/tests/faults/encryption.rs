@@ -47,7 +47,7 @@ fn speaks_in_the_clear(address: SocketAddr) -> bool {
     let mut answer = Vec::new();
     // A reset is a refusal as well.
     let _end = stream.read_to_end(&mut answer);
-    // No answer or a TLS alert is a refusal, because it is not a frame.
+    // No response or a TLS alert is a refusal, because it is not a frame.
     !(answer.is_empty() || answer[0] == 21)
 }
 

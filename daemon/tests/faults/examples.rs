@@ -1,4 +1,4 @@
-//! Runs the examples in the page of the API on a real cluster, and compares the answers with the OpenAPI document.
+//! Runs the examples in the page of the API on a real cluster, and compares the responses with the OpenAPI document.
 
 use crate::support::cluster::Entry;
 use crate::support::{Cluster, Node, Options, konsulctl, wait_until};
@@ -16,7 +16,7 @@ struct Shell<'c> {
     dir: tempfile::TempDir,
     /// The secret of the first token.
     root: String,
-    /// Texts in the answers of the page, such as ids, with those of the real answers. Later commands contain them.
+    /// Texts in the responses of the page, such as ids, with those of the real responses. Later commands contain them.
     names: Vec<(String, String)>,
 }
 
@@ -35,7 +35,7 @@ impl Shell<'_> {
         if output.status.success() { Ok(out) } else { Err(format!("{command}: {out} {err}")) }
     }
 
-    /// Records the texts that differ between the answer of the page and the real one.
+    /// Records the texts that differ between the response of the page and the real one.
     fn learn(&mut self, shown: &Value, real: &Value) {
         match (shown, real) {
             (Value::String(shown), Value::String(real)) if shown != real && shown.len() >= 8 => {
@@ -75,7 +75,7 @@ fn difference(schema: &Value, value: &Value, place: &str) -> Option<String> {
             if let Some(name) = missing.next() {
                 return Some(format!("{place}.{name} is missing"));
             }
-            // The page shows some objects without their members.
+            // The page shows some objects without their fields.
             let is_open = schema["properties"].as_object().is_some_and(serde_json::Map::is_empty);
             let of = |name: &str| schema["properties"].get(name).or_else(|| schema.get("additionalProperties"));
             let wrong = members.iter().filter(|_| !is_open).find_map(|(name, value)| {
@@ -119,7 +119,7 @@ fn every_example_of_the_api_works_and_its_answer_has_the_members_of_the_page() {
         for example in block.split("\n```").next().unwrap().replace("\\\n", "").split("\n$ ") {
             let (command, shown) = example.split_once('\n').unwrap_or((example, ""));
             let mut answer = String::new();
-            // The leader may be new, or a member not caught up yet.
+            // The leader may be new, or a field not caught up yet.
             wait_until(&format!("the example of {title} works"), || shell.run(command).map(|found| answer = found));
             let shown: String = shown.lines().filter_map(|line| line.split("  // ").next()).collect();
             let Ok(shown) = serde_json::from_str::<Value>(&shown) else {

@@ -1,4 +1,4 @@
-//! `konsulctl diff` and `apply`: a folder has the configuration of the cluster.
+//! `konsulctl diff` and `apply`: a directory has the configuration of the cluster.
 
 mod mistakes;
 mod random;
@@ -126,7 +126,7 @@ fn a_folder_deletes_only_keys_that_are_named() {
     assert_eq!(konsulctl::done(node, "kv list"), "app/a\napp/b\napp/c\nother");
 }
 
-/// After a large deletion, the history has no room for a second one, nor for the keys that are put back.
+/// After a large deletion, the history has no space for a second one, nor for the keys that are put back.
 #[test]
 fn every_key_that_apply_deletes_can_be_restored() {
     let cluster = Cluster::start(1);

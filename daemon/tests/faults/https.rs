@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 struct Served {
     cluster: Cluster,
     https: SocketAddr,
-    /// The file with the exported authority.
+    /// The file with the exported CA.
     ca: PathBuf,
 }
 
@@ -63,7 +63,7 @@ fn clients_believe_the_exported_authority_by_every_name_of_the_host_and_old_vers
     let mut answer = Vec::new();
     old.read_to_end(&mut answer).unwrap();
     assert!(answer.first().is_none_or(|kind| *kind == 21), "an alert, or nothing: {answer:?}");
-    // A client without TLS gets no answer.
+    // A client without TLS gets no response.
     let plain = ask(&format!("http://127.0.0.1:{port}"), None, "kv get a");
     assert!(!plain.status.success());
     drop(served.cluster);

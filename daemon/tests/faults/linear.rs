@@ -1,5 +1,5 @@
-//! Clients record their operations and the answers while leaders are killed, paused and isolated, and while their disks fail. For each key,
-//! the history must be that of a single register. The checker itself is tested too: it must reject a history with one stale read.
+//! Clients record their operations and the responses while leaders are killed, paused and isolated, and while their disks fail. For each
+//! key, the history must be that of a single register. The checker itself is tested too: it must reject a history with one stale read.
 
 use crate::support::cluster::Disk;
 use crate::support::flood::flood;
@@ -50,7 +50,7 @@ impl Shared {
     }
 }
 
-/// Returns the value and the modify index in the answer to a read, or `None` if the read was refused.
+/// Returns the value and the modify index in the response to a read, or `None` if the read was refused.
 fn read(result: &Result<Reply, Failed>) -> Option<(Value, u64)> {
     let reply = result.as_ref().ok()?;
     match reply.status {
@@ -267,7 +267,7 @@ impl Drop for Recording {
     }
 }
 
-/// Requests time out early, because every operation without an answer makes the search longer.
+/// Requests time out early, because every operation without a response makes the search longer.
 const IMPATIENT: &str = "hold = \"1s\"\npropose_timeout = \"1s\"";
 
 #[test]
@@ -407,7 +407,7 @@ fn reads_do_not_go_back_from_one_node_to_the_next() {
             match outcome(&writer.put("c", "", last.to_string().as_bytes())) {
                 Outcome::Acknowledged => written += 1,
                 Outcome::Refused => {}
-                // The write may take effect later, after a higher value. From then on, a lower value would be a correct answer.
+                // The write may take effect later, after a higher value. From then on, a lower value would be a correct response.
                 Outcome::Unknown => break,
             }
         }

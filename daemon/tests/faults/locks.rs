@@ -164,7 +164,7 @@ fn use_lock(nodes: &[SocketAddr], number: usize, resource: &Mutex<Resource>, sto
         };
         let session = client.session.clone();
         if Instant::now() >= client.until() {
-            // The answer came too late: the session may have expired.
+            // The response came too late: the session may have expired.
             continue;
         }
         resource.lock().unwrap().taken(&session, token, client.until());

@@ -39,7 +39,7 @@ const AGENTS_MAX: usize = 2_000;
 const RAFT: &str = "compare_interval = \"0s\"";
 /// All agents of a group join from one address, which may try 60 times per minute by default.
 const CLUSTER: &str = "join_rate = 0";
-/// Time limit for joining, with room for an unoptimised build.
+/// Time limit for joining, with space for an unoptimised build.
 const JOINED_WITHIN: Duration = Duration::from_secs(300);
 /// The log does not grow any more if it has not grown for this time.
 const QUIET: Duration = Duration::from_secs(5);

@@ -124,7 +124,7 @@ fn a_node_that_is_removed_while_it_runs_stops_by_itself_and_stays_so() {
         let member = member(&status, &gone.name).ok_or("it is no member")?;
         so(member.voter && member.id != id, format!("{member:?}"))
     });
-    // The certificate admitted the node. The audit row informs operators, who can replace the authority to prevent that.
+    // The certificate admitted the node. The audit row informs operators, who can replace the CA to prevent that.
     let joined = wait_audited(other, "join", &[&gone.name, "by its certificate", "ok"]);
     assert!(!joined.node.is_empty() && joined.node != gone.name, "it names the node that let it in: {joined:?}");
     storm.wait_progress(20);

@@ -19,7 +19,7 @@ fn done(reply: Reply) -> Reply {
     reply
 }
 
-/// Lets the node join while one client per request sends it without a pause. Returns for each request the first answer that does not ask
+/// Lets the node join while one client per request sends it without a pause. Returns for each request the first response that does not ask
 /// the client to retry later.
 fn join(node: &Node, by: &Node, root: &str, lines: &[&str]) -> Vec<Reply> {
     node.start();

@@ -1,5 +1,5 @@
 //! Messages of konsulctl on one host while other nodes are dead. By default, the nodes serve only clients on their own hosts, so all of
-//! them announce the same address. And the answers of a node that starts alone.
+//! them announce the same address. And the responses of a node that starts alone.
 
 use crate::support::wait::{so, uninterrupted};
 use crate::support::{Cluster, Node, Options, konsulctl, wait_until};

@@ -29,7 +29,7 @@ impl Cluster {
     }
 }
 
-/// The time at which each read was sent, and the value in its answer.
+/// The time at which each read was sent, and the value in its response.
 type Reads = Vec<(Instant, Vec<u8>)>;
 
 /// Reads a key in the default mode until `stop` is set.

@@ -1,4 +1,4 @@
-//! The log beside the backups: every moment since the first archive can be restored, whichever node was the leader.
+//! The archived log: every point in time since the first archive can be restored, whichever node was the leader.
 
 use crate::support::ctl::konsulctl as program;
 use crate::support::wait::so;
@@ -66,7 +66,7 @@ fn kept(place: &Path) -> BTreeSet<u64> {
     names(place).iter().filter(|name| name.ends_with(".kls")).filter_map(last).collect()
 }
 
-/// Waits until the place contains an archive whose path contains `part`.
+/// Waits until the destination contains an archive whose path contains `part`.
 fn wait_archive(place: &Path, part: &str) {
     let is_it = |name: &String| name.contains(part) && name.ends_with(".kbs");
     wait_until("an archive", || so(names(place).iter().any(is_it), String::new()));
@@ -163,7 +163,7 @@ fn a_moment_is_right_or_refused_whatever_became_of_the_log() {
         right += usize::from(output.status.success());
     }
     assert!(right >= 8, "only {right} of 24 moments are known");
-    // The log of the node fills the gap, and moments before the recovery can still be restored.
+    // The log of the node fills the gap, and points in time before the recovery can still be restored.
     for Known { ms, number } in &known[STEP..2 * STEP + 1] {
         assert_eq!(
             konsulctl::done(node, &format!("snapshot get {place} count --at {}", rfc3339(*ms))),
@@ -202,7 +202,7 @@ fn every_moment_can_be_restored_also_after_a_fail_over() {
         }
     }
     let last = archive(&cluster.nodes[asked]).index;
-    // Entries that were acknowledged before an orderly stop are in the place.
+    // Entries that were acknowledged before an orderly stop are in the destination.
     follows.iter_mut().for_each(Follow::end);
     let boundaries = kept(place.path());
     assert!(boundaries.last().is_some_and(|kept| *kept >= last), "{boundaries:?}, {last} is wanted");
@@ -238,7 +238,7 @@ fn every_moment_can_be_restored_also_after_a_fail_over() {
     assert_eq!(kept(Path::new(&place)), BTreeSet::new(), "the newest archive has all of it");
     konsulctl::done(node, &format!("snapshot follow --to {place} --once"));
 
-    // If the place cannot be written to, the command fails instead of waiting.
+    // If the destination cannot be written to, the command fails instead of waiting.
     let log = Path::new(&place).join(node.status().unwrap().cluster_id).join("e0/log");
     if log.exists() {
         std::fs::remove_dir_all(&log).unwrap();
@@ -250,7 +250,7 @@ fn every_moment_can_be_restored_also_after_a_fail_over() {
     assert!(output.status.code() == Some(1) && said.contains("e0/log"), "{output:?}");
 }
 
-/// Returns the size of the log beside the backups.
+/// Returns the size of the archived log.
 fn log_bytes(place: &Path) -> u64 {
     let segments = names(place).into_iter().filter(|name| name.contains("/log/"));
     segments.filter_map(|name| std::fs::metadata(name).ok()).map(|found| found.len()).sum()
@@ -293,7 +293,7 @@ fn a_host_that_never_led_names_the_newest_backup_and_the_leader() {
     assert!(said.contains(reported["saved"]["time"].as_str().unwrap()), "{said} {reported}");
     assert!(said.contains(&format!("{} (the leader now)", leader.name)), "{said}");
 
-    // A restored moment is named by its place, not by the temporary file that it was built in.
+    // A restored point in time is named by its destination, not by the temporary file that it was built in.
     assert!(count_to(&mut leader.client(), 1));
     let entry: Vec<Value> = leader.client().get("/v1/kv/count").unwrap().json();
     let index = entry[0]["ModifyIndex"].as_u64().unwrap();

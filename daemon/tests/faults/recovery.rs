@@ -205,7 +205,7 @@ fn nodes_that_are_up_before_their_network_acknowledge_nothing_when_it_works() {
     });
 }
 
-/// Configures a node that gets its certificates from the cluster's own authority.
+/// Configures a node that gets its certificates from the cluster's own CA.
 fn entered(node: &Node) {
     let ip = node.http.ip();
     let text = format!(

@@ -13,7 +13,7 @@ use konsuld::http::{Acl, Method, ROUTES, Route};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Part of every name and value that clients without rights must not see.
+/// Part of every name and value that clients without permissions must not see.
 const SECRET: &str = "hush";
 
 /// A cluster with enforced access control.
@@ -62,7 +62,7 @@ impl Guarded {
         serde_json::from_value(made).unwrap()
     }
 
-    /// Returns everything in the cluster that a client may not see without rights.
+    /// Returns everything in the cluster that a client may not see without permissions.
     fn everything(&self) -> Vec<Value> {
         let paths = ["kv/?recurse", "catalog/nodes", "catalog/services", "health/state/any", "session/list", "query"];
         let more =
@@ -373,7 +373,7 @@ fn the_rules_of_a_lost_cluster_hold_in_the_next_one() {
     let shown = || done(&ask(node, "", "GET /v1/catalog/nodes", "")).as_array().unwrap().len();
     assert_eq!(shown(), 1);
     ctl("acl enable --anonymous none");
-    assert_eq!(shown(), 0, "the rights of clients without a token are set each time");
+    assert_eq!(shown(), 0, "the permissions of clients without a token are set each time");
     let fence = || {
         let session = done(&ask(node, &root, "PUT /v1/session/create", r#"{"NodeChecks":[],"LockDelay":"0s"}"#));
         let session = session["ID"].as_str().unwrap();

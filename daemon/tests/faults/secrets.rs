@@ -89,10 +89,10 @@ fn a_backup_holds_no_secret_and_the_replicated_state_none_in_clear() {
     for (what, secret) in secrets {
         assert!(!holds(&backup, secret), "the backup holds the {what}");
     }
-    // The backup does not even contain the public or encrypted parts of the authority.
-    assert!(!holds(&backup, &pem_body(&node.data_dir.join("tls/ca.pem"))), "the backup holds the authority");
+    // The backup does not even contain the public or encrypted parts of the CA.
+    assert!(!holds(&backup, &pem_body(&node.data_dir.join("tls/ca.pem"))), "the backup holds the CA");
 
-    // The log and the state contain the authority, but its key is encrypted with one that is stored elsewhere.
+    // The log and the state contain the CA, but its key is encrypted with one that is stored elsewhere.
     node.terminate();
     let ca = pem_body(&node.data_dir.join("tls/ca.pem"));
     let replicated: Vec<_> =

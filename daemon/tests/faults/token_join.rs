@@ -145,7 +145,7 @@ fn a_node_that_was_alone_gets_an_authority_when_it_is_configured_to_be_joined() 
     alone.terminate();
     alone.replace_in_config("[cluster]\n", "[cluster]\nform = \"init\"\n");
     alone.start();
-    wait_until("it has a certificate of its own authority", || {
+    wait_until("it has a certificate of its own CA", || {
         let certificate = alone.status()?.node.certificate;
         so(certificate.as_ref().is_some_and(|own| own.authority.is_some()), format!("{certificate:?}"))
     });

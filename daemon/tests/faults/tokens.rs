@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 const ISSUER: &str = "https://id.example.net/t/acme";
 const CREDENTIALS: &str = "grant_type=client_credentials";
 
-/// Starts a cluster with its own authority. The spare nodes are not started.
+/// Starts a cluster with its own CA. The spare nodes are not started.
 fn cluster(nodes: usize, spare: usize, raft: &'static str) -> Cluster {
     let entry = Entry::Own("form = \"init\"".to_owned());
     let cluster = Cluster::prepare(Options { nodes, spare, raft, entry, ..Options::default() });
@@ -138,7 +138,7 @@ fn every_node_shows_the_same_keys_and_gives_tokens_also_one_that_was_away_or_cam
 
     // After the sealing key was replaced, tokens can still be signed.
     konsulctl::done(&cluster.nodes[0], "ca rotate");
-    wait_until("the new authority is the only one", || {
+    wait_until("the new CA is the only one", || {
         let status: Value = serde_json::from_str(&konsulctl::done(&cluster.nodes[0], "ca status --json")).unwrap();
         so(status["rotating"] == false, status.to_string())
     });
@@ -250,7 +250,7 @@ fn a_signed_token_logs_in_until_its_client_is_disabled() {
     let refused = node.client().request("POST", "/v1/acl/login", login.to_string().as_bytes()).unwrap();
     assert_eq!(refused.status, 403);
     assert!(refused.text().contains("is disabled"), "{refused}");
-    // The request needs the right to change access control.
+    // The request needs the permission to change access control.
     let stranger = node.client().request("POST", "/v1/identity/tenant/evil", b"{}").unwrap();
     assert_eq!(stranger.status, 403, "{stranger}");
 }

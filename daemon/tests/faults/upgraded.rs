@@ -11,12 +11,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-/// Requests without an answer time out early, and snapshots are built frequently.
+/// Requests without a response time out early, and snapshots are built frequently.
 const RAFT: &str = "hold = \"1s\"\npropose_timeout = \"1s\"\nsnapshot_entries = 500\nkeep_entries = 100";
-/// The newest cluster version that the previous program supports.
+/// The newest cluster version that the previous binary supports.
 const OLD: u32 = 4;
 
-/// Installs another program on one node after the other under load: followers first and the leader last, like scripts/rolling-upgrade.
+/// Installs another binary on one node after the other under load: followers first and the leader last, like scripts/rolling-upgrade.
 /// Before each node is changed, the others are healthy and clients have made progress. The history must be linearizable, no write may be
 /// lost, and the leader must hand over before it stops.
 fn roll(cluster: &Cluster, name: &str, to: &Path) {
@@ -46,11 +46,11 @@ fn roll(cluster: &Cluster, name: &str, to: &Path) {
     println!("{name}: {seconds:.1} s, longest gap {gap} ms, {usual} ms before");
 }
 
-/// Stops the node like systemd, and starts it with the other program.
+/// Stops the node like systemd, and starts it with the other binary.
 fn exchange(node: &Node, to: &Path, rebuild: bool) {
     node.terminate();
     if rebuild {
-        // The node rebuilds its state from a snapshot and a log that the other program wrote.
+        // The node rebuilds its state from a snapshot and a log that the other binary wrote.
         fs::remove_dir_all(&node.state_dir).unwrap();
     }
     node.install(to);
@@ -64,7 +64,7 @@ fn upgrade(node: &Node) -> UpgradeStatus {
     reply.json()
 }
 
-/// Waits until every node has a snapshot. Each program has written one and purged the log before it, so the state cannot be rebuilt without
+/// Waits until every node has a snapshot. Each binary has written one and purged the log before it, so the state cannot be rebuilt without
 /// a snapshot.
 fn wait_snapshots(cluster: &Cluster) {
     for node in &cluster.nodes {
@@ -75,7 +75,7 @@ fn wait_snapshots(cluster: &Cluster) {
     }
 }
 
-/// A host that lost its data restarts with the previous program. The cluster rejects it and names the version to install, with which it is
+/// A host that lost its data restarts with the previous binary. The cluster rejects it and names the version to install, with which it is
 /// admitted.
 fn too_old_to_join(cluster: &Cluster, node: &Node, before: &Path) {
     node.terminate();
@@ -91,7 +91,7 @@ fn too_old_to_join(cluster: &Cluster, node: &Node, before: &Path) {
     cluster.assert_digests_equal();
 }
 
-/// After finalizing the upgrade, the previous program refuses to run with a member's data, and reports the reason.
+/// After finalizing the upgrade, the previous binary refuses to run with a member's data, and reports the reason.
 fn too_old_to_run(cluster: &Cluster, before: &Path, own: &Path) {
     let node = &cluster.nodes[cluster.followers()[0]];
     node.terminate();

@@ -50,7 +50,7 @@ async fn a_host_joins_as_an_agent_and_its_name_is_free_after_its_removal() {
     let (old, new) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let identity = join(&token, "web7", &old).await.unwrap();
     assert_eq!((identity.name.as_str(), &identity.servers), ("web7", &vec![n1.rpc.clone()]));
-    // The host missed the answer.
+    // The host missed the response.
     assert_eq!(join(&token, "web7", &old).await, Ok(identity));
     assert_eq!(n1.consensus.status().members.len(), 1);
     wait_for("the leader registers the host", || {

@@ -157,7 +157,7 @@ async fn a_recorded_request_is_refused_on_another_connection() {
     };
     let body = body.encode();
     let mut recorded = Vec::new();
-    // An eavesdropper could record this request by interrupting a connection before the answer.
+    // An eavesdropper could record this request by interrupting a connection before the response.
     let record = |exporter: &[u8; 32]| {
         let proof = token::prove(&token, Signer::Asker, Bound { exporter, request: &body });
         recorded = Envelope { body: &body, proof: Some(proof) }.encode();
@@ -245,7 +245,7 @@ async fn a_thousand_guesses_fail_and_disturb_no_other_client() {
     n1.end().await;
 }
 
-/// Returns the answer of a node that is in no cluster to an enrolment request.
+/// Returns the response of a node that is in no cluster to an enrolment request.
 fn newcomers_word(token: Option<&Token>, exporter: &[u8; 32], request: &[u8]) -> (EnrolAnswer, bool) {
     let bytes = answer_as_newcomer(token, &promise(), exporter, request);
     let envelope = Envelope::decode(&bytes).unwrap();

@@ -200,7 +200,7 @@ impl Node {
         let before = node.consensus.membership().autopilot_config().unwrap();
         let policy = AutopilotConfig { server_stabilization: Duration::from_millis(100), ..before.config.clone() };
         assert!(node.consensus.membership().set_autopilot_config(&before, &policy).await.unwrap());
-        wait_for("the authority is in the state", || authority.stored().unwrap().is_some()).await;
+        wait_for("the CA is in the state", || authority.stored().unwrap().is_some()).await;
         node
     }
 

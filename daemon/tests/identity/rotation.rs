@@ -1,4 +1,4 @@
-//! Replaces the authority of a running cluster.
+//! Replaces the CA of a running cluster.
 
 use crate::node::{Node, wait_for, writes};
 use konsuld::cluster::ca::Stage;
@@ -31,14 +31,14 @@ async fn the_authority_is_replaced_twice_under_writes_and_an_old_token_still_fin
             }
             assert!(writing < 100_000, "{:?} waits for {:?}", stages(&n1), n1.authority.waiting().await);
         }
-        wait_for("both forget the old authority", || {
+        wait_for("both forget the old CA", || {
             [&n1, &n2].iter().all(|node| node.authority.tls().roots().len() == 1)
         })
         .await;
     }
     assert_ne!(n1.authority.pin().unwrap().unwrap(), old_pin);
     assert_eq!(n1.consensus.status().term, term, "there was no election");
-    // The token contains the pin of the first authority.
+    // The token contains the pin of the first CA.
     let n3 = n1.admit("n3", &token, LIFE).await;
     wait_for("n3 votes", || n1.voters() == 3).await;
     assert!(writes(&n3, b"after").await);

@@ -1,4 +1,4 @@
-//! Hosts without a server. They have a key of their own, and no certificate of the cluster.
+//! Agents. They have a key of their own, and no certificate of the cluster.
 
 use crate::fake::{CLUSTER, Server};
 use crate::own::{authority, material, transport};

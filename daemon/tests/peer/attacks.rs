@@ -1,4 +1,4 @@
-//! Attacks on the peer port of a cluster with its own authority.
+//! Attacks on the peer port of a cluster with its own CA.
 
 use crate::fake::{Server, connect_as};
 use crate::old_tls::tls_1_1_hello;
@@ -173,7 +173,7 @@ async fn an_exchange_of_certificates_drops_no_connection_and_holds_for_new_ones(
     let pool = connect_as(konsuld::peer::Transport::Tls(client_tls.clone()), member(2, "beta"));
     let say = |text: &'static str| pool.call(1, &server.info, Bytes::from_static(text.as_bytes()), LONG);
     say("before").await.unwrap();
-    // This is a complete rotation: trust both authorities, sign with the new one, and remove the old one.
+    // This is a complete rotation: trust both CAs, sign with the new one, and remove the old one.
     for (node, tls) in [(&mut alpha, &server_tls), (&mut beta, &client_tls)] {
         node.roots.push(new.certificate().clone());
         tls.replace(node).unwrap();

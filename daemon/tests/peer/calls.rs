@@ -101,7 +101,7 @@ async fn a_restarted_peer_is_found_again_by_the_next_call() {
     pool.call(1, &info, Bytes::from_static(b"one"), LONG).await.unwrap();
     server.kill().await;
     let _server = Server::at(&info.rpc, Transport::Tls(authority.tls("alpha")), Some(CLUSTER)).await;
-    // Possibly only this call detects the broken connection. Then the error reports that the request was sent and its answer lost.
+    // Possibly only this call detects the broken connection. Then the error reports that the request was sent and its response lost.
     while let Err(error) = pool.call(1, &info, Bytes::from_static(b"two"), LONG).await {
         assert!(matches!(error, CallError::Lost { .. }), "{error:?}");
     }

@@ -43,7 +43,7 @@ async fn a_newcomer_that_pinned_the_authority_is_answered_over_the_same_exporter
 async fn a_server_of_another_authority_than_the_pinned_one_receives_nothing() {
     let (ca, other) = (authority(), authority());
     let asked = |_: &[u8; 32]| -> Vec<u8> { panic!("nothing is sent to a server that proves nothing") };
-    // Four cases: a wrong pin; a man in the middle with another authority; a server that presents the right authority beside its own
+    // Four cases: a wrong pin; a man in the middle with another CA; a server that presents the right CA beside its own
     // certificate; and a node that is in no cluster.
     let mut beside = material(&other, 1, "alpha");
     beside.roots.push(ca.certificate().clone());
@@ -70,7 +70,7 @@ async fn a_pin_on_the_old_authority_finds_its_way_over_the_bridge() {
     for pin in [old.pin(), new.pin()] {
         enrol(&server.info.rpc, &JoinTrust::Pinned(pin), |_| b"hi".to_vec(), LONG).await.unwrap();
     }
-    // Members do not use the bridge, because they trust only the authorities in the cluster's record.
+    // Members do not use the bridge, because they trust only the CAs in the cluster's record.
     let pool = connect_as(transport(&material(&old, 2, "beta")), member(2, "beta"));
     assert!(pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG).await.is_err());
 }

@@ -57,7 +57,7 @@ pub(crate) struct Handler {
     pub(crate) held: Semaphore,
     agents: mpsc::UnboundedSender<AgentConnection>,
     pub(crate) agent_runtime: Mutex<Handle>,
-    /// Handshakes of hosts without a server that were given to that runtime.
+    /// Handshakes of agents that were given to that runtime.
     pub(crate) agent_handshakes: Semaphore,
 }
 
@@ -154,7 +154,7 @@ impl PeerHandler for Handler {
     }
 }
 
-/// Returns the handler's answer to a request.
+/// Returns the handler's response to a request.
 pub(crate) fn answer(from: &str, request: &[u8]) -> Bytes {
     [from.as_bytes(), b": ", request].concat().into()
 }
@@ -165,7 +165,7 @@ pub(crate) struct Server {
     pub(crate) stop: CancellationToken,
     pub(crate) task: JoinHandle<()>,
     pub(crate) info: NodeInfo,
-    /// The connections of hosts without a server.
+    /// The connections of agents.
     pub(crate) agents: mpsc::UnboundedReceiver<AgentConnection>,
 }
 

@@ -1,4 +1,4 @@
-//! Certificates of a cluster's own authority, issued in the same way as by the leader.
+//! Certificates of a cluster's own CA, issued in the same way as by the leader.
 
 use crate::fake::CLUSTER;
 use konsuld::clock::Clock;

@@ -42,7 +42,7 @@ fn hello(minor: u8) -> Vec<u8> {
     record
 }
 
-/// Returns the type of the record in the answer, or `None` if the server closed the connection.
+/// Returns the type of the record in the response, or `None` if the server closed the connection.
 async fn answer(server: &Server, minor: u8) -> Option<u8> {
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     stream.write_all(&hello(minor)).await.unwrap();

@@ -23,12 +23,12 @@ pub(crate) fn archive(node: &Node, query: &str) -> (ArchiveFacts, Vec<u8>) {
     (serde_json::from_str(reply.header("X-Konsul-Archive").unwrap()).unwrap(), reply.body)
 }
 
-/// Verifies an archive with the daemon's program, as `konsulctl snapshot verify` does.
+/// Verifies an archive with the daemon's binary, as `konsulctl snapshot verify` does.
 pub(crate) fn verify(dir: &Path, bytes: &[u8]) -> VerifyAnswer {
     examine(dir, bytes, "verify", &[])
 }
 
-/// Returns the keys below a prefix in an archive, as the daemon's program reads them.
+/// Returns the keys below a prefix in an archive, as the daemon's binary reads them.
 pub(crate) fn keys(dir: &Path, bytes: &[u8], prefix: &str) -> Vec<serde_json::Value> {
     examine(dir, bytes, "keys", &[prefix])
 }

@@ -19,7 +19,7 @@ pub(crate) fn write(dir: &Path, nodes: &[(String, IpAddr)]) {
     }
 }
 
-/// Issues another certificate for a node from the existing authority, valid until the end of that year.
+/// Issues another certificate for a node from the existing CA, valid until the end of that year.
 pub(crate) fn issue(dir: &Path, name: &str, address: IpAddr, year: i32) {
     let key = KeyPair::from_pem(&fs::read_to_string(dir.join("ca.key")).unwrap()).unwrap();
     let authority = Issuer::new(authority(), key);

@@ -1,4 +1,4 @@
-//! The path of the konsulctl program.
+//! The path of the konsulctl binary.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,9 +7,9 @@ use std::sync::OnceLock;
 /// The prefixes of the variables that cargo sets for a test. Some build scripts would run again if they saw other values.
 const OF_THIS_TEST: [&str; 3] = ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"];
 
-/// Returns the program beside konsuld, built from the current sources.
+/// Returns the binary beside konsuld, built from the current sources.
 ///
-/// `cargo test --test NAME` builds only the programs of the package with that test, so cargo is asked once more. Building konsulctl for
+/// `cargo test --test NAME` builds only the binaries of the package with that test, so cargo is asked once more. Building konsulctl for
 /// one of its tests selects the same features of the dependencies as `cargo test`.
 pub(crate) fn konsulctl() -> &'static Path {
     static PROGRAM: OnceLock<PathBuf> = OnceLock::new();

@@ -1,4 +1,4 @@
-//! Records the operations of clients, and checks that a single register per key explains all answers.
+//! Records the operations of clients, and checks that a single register per key explains all responses.
 //!
 //! The check uses the linearizability tester of stateright. Every value is written once, so "the entry has modify index N" means the same
 //! as "the entry has the value that was read with N". So a compare-and-set is modelled by the value that it expects.
@@ -87,7 +87,7 @@ pub(crate) struct Event {
     pub(crate) key: usize,
     pub(crate) op: Op,
     pub(crate) invoked: Instant,
-    /// The time and the content of the answer. With `None`, the operation may take effect at any later time, or never.
+    /// The time and the content of the response. With `None`, the operation may take effect at any later time, or never.
     pub(crate) returned: Option<(Instant, Ret)>,
 }
 
@@ -128,8 +128,8 @@ fn describe(mut events: Vec<Event>) -> String {
     lines.collect()
 }
 
-/// Omits operations that got no answer and whose value no client read. They may never have taken effect, and each one doubles the search.
-/// If an order of the others explains all answers, those operations are not needed. Otherwise they are included.
+/// Omits operations that got no response and whose value no client read. They may never have taken effect, and each one doubles the search.
+/// If an order of the others explains all responses, those operations are not needed. Otherwise they are included.
 fn of_consequence(events: &[Event]) -> Vec<Event> {
     let met = |value: u64| {
         events.iter().any(|event| match (&event.op, &event.returned) {
@@ -159,7 +159,7 @@ fn is_linearizable(events: &[Event]) -> bool {
     }
     moments.sort();
     let mut tester = LinearizabilityTester::new(Register::default());
-    // An operation without an answer occupies its thread for ever, so the client continues on another one.
+    // An operation without a response occupies its thread for ever, so the client continues on another one.
     let mut threads: BTreeMap<usize, usize> = BTreeMap::new();
     let mut thread_of: BTreeMap<usize, usize> = BTreeMap::new();
     let mut next = 0;
@@ -183,7 +183,7 @@ fn is_linearizable(events: &[Event]) -> bool {
     tester.is_consistent()
 }
 
-/// A history from a busy machine, in microseconds, extended by twelve writes without an answer. Each of them multiplies the length of the
+/// A history from a busy machine, in microseconds, extended by twelve writes without a response. Each of them multiplies the length of the
 /// search.
 #[test]
 fn writes_without_an_answer_do_not_hide_the_evidence_of_others() {

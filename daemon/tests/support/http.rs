@@ -15,7 +15,7 @@ pub(crate) struct Http {
     stream: Option<BufReader<TcpStream>>,
 }
 
-/// An answer.
+/// A response.
 #[derive(Debug, Clone)]
 pub(crate) struct Reply {
     pub(crate) status: u16,
@@ -23,14 +23,14 @@ pub(crate) struct Reply {
     pub(crate) body: Vec<u8>,
 }
 
-/// The reason why there is no answer.
+/// The reason why there is no response.
 #[derive(Debug)]
 pub(crate) enum Failed {
     /// There was no connection, so the request was certainly not performed.
     NotSent(io::Error),
-    /// The connection was closed before the first byte of the answer.
+    /// The connection was closed before the first byte of the response.
     Unanswered(io::Error),
-    /// The connection was closed in the middle of the answer, or the answer did not arrive in time.
+    /// The connection was closed in the middle of the response, or the response did not arrive in time.
     Broken(io::Error),
 }
 
@@ -59,7 +59,7 @@ impl Reply {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// Returns whether the answer is 200 with the body `true`, which means that a write is committed.
+    /// Returns whether the response is 200 with the body `true`, which means that a write is committed.
     pub(crate) fn is_true(&self) -> bool {
         self.status == 200 && self.body == b"true"
     }

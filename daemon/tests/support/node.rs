@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// Timeout of status requests. A healthy node answers them at once.
 const ASK: Duration = Duration::from_secs(3);
-/// Script that starts the program in its arguments. The program gets the standard input as its socket for HTTP, as systemd would pass it.
+/// Script that starts the binary in its arguments. The binary gets the standard input as its socket for HTTP, as systemd would pass it.
 const ACTIVATE: &str = "LISTEN_PID=$$ LISTEN_FDS=1 LISTEN_FDNAMES=http exec \"$@\" 3<&0 </dev/null";
 
 /// Returns the path of the konsuld that was built from this source tree.
@@ -33,7 +33,7 @@ pub(crate) struct Node {
     pub(super) netns: Option<String>,
     /// The credentials directory that systemd would pass. The process gets its path if the directory exists.
     pub(crate) credentials: PathBuf,
-    /// The program to start: the konsuld of this source tree, or another one.
+    /// The binary to start: the konsuld of this source tree, or another one.
     pub(super) program: Mutex<PathBuf>,
     /// The socket for HTTP, if the test holds it. Each process gets a copy.
     pub(super) socket: Mutex<Option<TcpListener>>,
@@ -76,7 +76,7 @@ impl Node {
         *self.socket.lock().unwrap() = Some(TcpListener::bind(self.http).unwrap());
     }
 
-    /// Sets another program, which is used from the next start on.
+    /// Sets another binary, which is used from the next start on.
     pub(crate) fn install(&self, program: &Path) {
         *self.program.lock().unwrap() = program.to_owned();
     }

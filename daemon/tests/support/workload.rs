@@ -1,4 +1,4 @@
-//! Writers that record the answers to their writes.
+//! Writers that record the responses to their writes.
 
 use super::http::{Failed, Http, Reply};
 use super::node::Node;
@@ -28,7 +28,7 @@ pub(crate) struct Written {
     pub(crate) key: String,
     pub(crate) outcome: Outcome,
     pub(crate) sent: Instant,
-    /// The time of the answer.
+    /// The time of the response.
     pub(crate) at: Instant,
     pub(crate) answer: String,
 }
@@ -48,7 +48,7 @@ const PATIENCE: Duration = Duration::from_secs(4);
 /// Pause between two requests of a client. A higher rate would not test more, and would slow down parallel tests.
 pub(crate) const PAUSE: Duration = Duration::from_millis(25);
 
-/// Returns the outcome that an answer proves to the writer.
+/// Returns the outcome that a response proves to the writer.
 pub(crate) fn outcome(result: &Result<Reply, Failed>) -> Outcome {
     match result {
         Ok(reply) if reply.is_true() => Outcome::Acknowledged,
@@ -60,7 +60,7 @@ pub(crate) fn outcome(result: &Result<Reply, Failed>) -> Outcome {
 }
 
 impl Writers {
-    /// Starts the writers. Keys begin with `prefix`. A writer that gets no answer continues at the next node.
+    /// Starts the writers. Keys begin with `prefix`. A writer that gets no response continues at the next node.
     pub(crate) fn start(nodes: &[SocketAddr], writers: usize, prefix: &str) -> Writers {
         let (stop, acknowledged, failed) = (Arc::default(), Arc::default(), Arc::default());
         let writers = (0..writers).map(|writer| {

@@ -88,8 +88,8 @@ fn count(listed: &str) -> usize {
     listed.lines().count()
 }
 
-/// Routes for programs: for the web page, for registration and discovery by Consul's clients and Prometheus, for signed tokens and their keys, and for hosts
-/// without a server. konsulctl has its own commands for users, which use some of these routes.
+/// Routes for programs: for the web page, for registration and discovery by Consul's clients and Prometheus, for signed tokens and their keys, and for
+/// agents. konsulctl has its own commands for users, which use some of these routes.
 const OF_PROGRAMS: [&str; 14] = [
     "/.well-known/",
     "/v1/acl/list",
@@ -280,22 +280,22 @@ fn damaged_archives(ctl: &Ctl, node: SocketAddr) {
 fn the_shelf(ctl: &Ctl, node: SocketAddr) {
     let mut files = Vec::new();
     for round in 0..3 {
-        ctl.done(node, &format!("kv put shelf/{round} 1"));
-        files.push(ctl.json(node, "snapshot save --to shelf")["file"].as_str().unwrap().to_owned());
+        ctl.done(node, &format!("kv put retention/{round} 1"));
+        files.push(ctl.json(node, "snapshot save --to retention")["file"].as_str().unwrap().to_owned());
     }
     let listed = |line: &str| -> Vec<String> {
         let rows = ctl.json(node, line);
         rows.as_array().unwrap().iter().map(|row| row["file"].as_str().unwrap().to_owned()).collect()
     };
     files.reverse();
-    assert_eq!(listed("snapshot list shelf"), files);
-    assert_eq!(ctl.run(node, "snapshot prune shelf").status.code(), Some(2), "no rule");
-    let planned = ctl.json(node, "snapshot prune shelf --keep-last 1 --dry-run");
+    assert_eq!(listed("snapshot list retention"), files);
+    assert_eq!(ctl.run(node, "snapshot prune retention").status.code(), Some(2), "no rule");
+    let planned = ctl.json(node, "snapshot prune retention --keep-last 1 --dry-run");
     let kept: Vec<bool> = planned.as_array().unwrap().iter().map(|row| row["kept"].as_bool().unwrap()).collect();
     assert_eq!(kept, [true, false, false]);
-    assert_eq!(listed("snapshot list shelf"), files);
-    ctl.done(node, "snapshot prune shelf --keep-last 1");
-    assert_eq!(listed("snapshot list shelf"), files[..1]);
+    assert_eq!(listed("snapshot list retention"), files);
+    ctl.done(node, "snapshot prune retention --keep-last 1");
+    assert_eq!(listed("snapshot list retention"), files[..1]);
 }
 
 fn about_the_cluster(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
@@ -317,7 +317,7 @@ fn about_the_cluster(ctl: &Ctl, cluster: &Cluster, node: SocketAddr) {
     assert_eq!(count(&ctl.done(node, "status peers")), 3);
 }
 
-/// The certificates of this cluster come from files, so it has no authority and issues no join tokens.
+/// The certificates of this cluster come from files, so it has no CA and issues no join tokens.
 fn tokens_and_audit(ctl: &Ctl, node: SocketAddr) {
     let why = ctl.failed(node, "cluster generate-token --ttl 24h --uses 2 --role learner");
     assert!(why.contains("no certificate authority of its own"), "{why}");

@@ -47,7 +47,7 @@ fn wait_for_waiters(node: &Node, wanted: u32) {
     });
 }
 
-/// Returns the parts of an answer that must be the same for both implementations: everything except the time, and whether the connection
+/// Returns the parts of a response that must be the same for both implementations: everything except the time, and whether the connection
 /// stays open.
 fn essence(answer: Answer) -> (u16, Vec<(String, String)>, Vec<u8>) {
     let mut headers = answer.headers;

@@ -125,7 +125,7 @@ fn a_transaction_gets_an_entry_or_an_empty_one_and_knows_one_namespace() {
     let (status, answer) = txn(node, &format!("[{},{}]", get("a"), get("b")));
     let results = answer.results.unwrap();
     assert_eq!((status, results[0].kv.value.as_slice(), results[1].kv.create_index), (200, &b"v"[..], 0));
-    // `get-or-empty` does not fail for a missing key, so the answer names only the failed `get`.
+    // `get-or-empty` does not fail for a missing key, so the response names only the failed `get`.
     let (status, answer) = txn(node, &format!(r#"[{set},{},{{"KV":{{"Verb":"get","Key":"b"}}}}]"#, get("b")));
     let failed: Vec<u32> = answer.errors.unwrap().iter().map(|error| error.op_index).collect();
     assert_eq!((status, failed), (409, vec![2]));

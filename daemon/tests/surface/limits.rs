@@ -27,7 +27,7 @@ fn rest(mut stream: TcpStream) -> Option<String> {
     (!answer.is_empty()).then(|| String::from_utf8_lossy(&answer).into_owned())
 }
 
-/// Returns the answers to several requests on one connection.
+/// Returns the responses to several requests on one connection.
 fn ask(source: &str, node: &Node, times: usize) -> Vec<String> {
     let mut stream = from(source, node);
     let request = "GET /v1/kv/absent?stale HTTP/1.1\r\nHost: n\r\n\r\n".repeat(times - 1);
@@ -90,7 +90,7 @@ fn a_client_that_is_too_slow_is_cut_off_and_others_are_served() {
     let answer = rest(stream).unwrap();
     assert!(answer.starts_with("HTTP/1.1 408") && answer.contains("`http.transfer_timeout`"), "{answer}");
     wait_refused(node, "slow_body");
-    // The client does not read this answer, which is larger than the kernel's buffers.
+    // The client does not read this response, which is larger than the kernel's buffers.
     for key in 0..24 {
         let put = node.client().put(&format!("large/{key}"), "", &[b'v'; 500_000]).unwrap();
         assert!(put.is_true(), "{put}");
@@ -100,7 +100,7 @@ fn a_client_that_is_too_slow_is_cut_off_and_others_are_served() {
     wait_refused(node, "slow_reader");
     let got = rest(stream).unwrap().len();
     assert!(got < 16_000_000, "{got} of 16 MB in base64 came");
-    // A client that reads receives the complete answer.
+    // A client that reads receives the complete response.
     let whole = node.client().get("/v1/kv/large/?recurse").unwrap();
     assert!(whole.status == 200 && whole.body.len() > 16_000_000, "{}", whole.body.len());
 }
@@ -119,7 +119,7 @@ fn heads_bodies_and_connections_are_limited() {
     let mut answer = [0; 12];
     stream.read_exact(&mut answer).unwrap();
     assert_eq!(&answer, b"HTTP/1.1 413", "refused by its length, before it comes");
-    // One connection too many is closed without an answer, and the others stay open.
+    // One connection too many is closed without a response, and the others stay open.
     let mut there: Vec<TcpStream> = (0..4).map(|_| from("127.7.0.1", node)).collect();
     let mut serves = |stream: &mut TcpStream| {
         stream.write_all(b"GET /health/live HTTP/1.1\r\nHost: n\r\n\r\n").unwrap();

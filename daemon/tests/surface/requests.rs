@@ -1,4 +1,4 @@
-//! Unusual requests of real clients: each one gets an answer, and every key can be addressed. Web pages of other origins cannot use the
+//! Unusual requests of real clients: each one gets a response, and every key can be addressed. Web pages of other origins cannot use the
 //! API.
 
 use crate::client::{self, Address, Answer, Request};
@@ -10,7 +10,7 @@ use std::io::{BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
-/// Longer than any answer takes.
+/// Longer than any response takes.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 fn one(http: &'static str) -> Cluster {
@@ -68,7 +68,7 @@ fn send(node: &Node, text: &str) -> BufReader<TcpStream> {
     BufReader::new(stream)
 }
 
-/// Returns the answer to a request after which the client closed its sending side.
+/// Returns the response to a request after which the client closed its sending side.
 fn half_closed(node: &Node, text: &str) -> Answer {
     let mut stream = send(node, text);
     stream.get_ref().shutdown(Shutdown::Write).unwrap();
@@ -92,7 +92,7 @@ fn every_request_is_answered_whatever_the_client_sends_after_it() {
     // Old clients send a line break after the body.
     let mut stream = send(node, &format!("{}\r\n", put("a", "1")));
     assert_eq!(client::receive(&mut stream, false).unwrap().body, b"true");
-    // The rest of the next request arrives after the first answer.
+    // The rest of the next request arrives after the first response.
     let next = get("a?raw");
     let (first, rest) = next.split_at(9);
     stream.get_mut().write_all(format!("{}{first}", put("a", "2")).as_bytes()).unwrap();

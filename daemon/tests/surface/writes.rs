@@ -151,7 +151,7 @@ fn check_refusal(answer: &Answer, leader: &Node, what: &str) {
 }
 
 /// Returns the expected status of a route that was not redirected. The certificates of these clusters come from files, so there is no
-/// authority, and no token to create or revoke.
+/// CA, and no token to create or revoke.
 fn status_done(route: &Route) -> u16 {
     match (route.method, route.template()) {
         (Method::Post, "/v1/cluster/join-token" | "/v1/cluster/ca/rotate") => 409,
@@ -170,7 +170,7 @@ fn check_done(answer: &Answer, status: u16, what: &str) {
     let body = String::from_utf8_lossy(&answer.body);
     assert_eq!(answer.status, status, "{what}: {body}");
     assert!(!was_sent_elsewhere(answer), "{what}");
-    // The answer to a restore also has `dry_run`, and that of access control has `bootstrapped` and `key_list`, all false.
+    // The response to a restore also has `dry_run`, and that of access control has `bootstrapped` and `key_list`, all false.
     let told = ["dry_run", "bootstrapped", "key_list"].map(|name| format!("\"{name}\":false"));
     let others = told.iter().fold(body.to_string(), |rest, told| rest.replace(told, ""));
     assert!(!others.contains("false"), "{what}: {body}");
@@ -198,7 +198,7 @@ fn check_write(route: &Route, node: &Node, leader: &Node, usual: Usual, kept: &S
     }
 }
 
-/// Returns whether the answers of a route depend on earlier registrations. Such routes have separate tests, also on followers.
+/// Returns whether the responses of a route depend on earlier registrations. Such routes have separate tests, also on followers.
 fn needs_registrations(route: &Route) -> bool {
     let families = [
         "/.well-known/",
@@ -234,7 +234,7 @@ fn check_rest(node: &Node, leader: &Node) {
                 "/v1/kv/{key}" => &[200, 404],
                 // The node is already in a cluster.
                 "/v1/cluster/init" | "/v1/cluster/join" => &[409],
-                // The cluster has no authority of its own.
+                // The cluster has no CA of its own.
                 "/v1/cluster/ca" => &[409],
                 // The request names no node, so nothing changes.
                 "/v1/cluster/leave" | "/v1/cluster/remove" | "/v1/cluster/promote" | "/v1/cluster/demote" => &[404],

@@ -120,7 +120,7 @@ fn a_socket_with_an_unknown_name_or_of_the_wrong_kind_ends_the_start_with_a_reas
     }
 }
 
-/// Sends one request on a new connection, and returns the answer.
+/// Sends one request on a new connection, and returns the response.
 fn ask(address: SocketAddr, head: &str) -> String {
     let mut stream = TcpStream::connect(address).expect("nothing is refused");
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();

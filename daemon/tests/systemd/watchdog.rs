@@ -128,7 +128,7 @@ fn a_frozen_disk_is_reported_and_stops_neither_reads_nor_the_watchdog() {
     assert!(!messages.contains(&"WATCHDOG=trigger".to_owned()), "{messages:?}");
     assert!(messages.iter().filter(|message| *message == "WATCHDOG=1").count() >= 3, "{messages:?}");
     drop(frozen);
-    // The outcome of the write is unknown by then, but its client gets an answer, and the next write succeeds.
+    // The outcome of the write is unknown by then, but its client gets a response, and the next write succeeds.
     writer.join().unwrap().expect("answered");
     wait_until("a write is done again", || {
         let reply = Http::new(address).put("b", "", b"1").map_err(|error| error.to_string())?;
@@ -139,7 +139,7 @@ fn a_frozen_disk_is_reported_and_stops_neither_reads_nor_the_watchdog() {
 
 /// A query for the start of authority of `consul`.
 const SOA_OF_CONSUL: &[u8] = b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x06consul\x00\x00\x06\x00\x01";
-/// Much longer than an answer takes on a busy machine.
+/// Much longer than a response takes on a busy machine.
 const SHORT: Duration = Duration::from_secs(2);
 /// Longer than the flush takes.
 const LONG: Duration = Duration::from_secs(60);

@@ -19,7 +19,7 @@ pub(crate) struct Request {
     pub(crate) close: bool,
 }
 
-/// The answer to a request.
+/// The response to a request.
 #[derive(Debug, Default)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
@@ -78,7 +78,7 @@ fn send_chunked(stream: &mut TcpStream, body: &[u8]) -> io::Result<()> {
     stream.write_all(b"\r\n0\r\n\r\n")
 }
 
-/// Reads the next answer on a connection.
+/// Reads the next response on a connection.
 pub(crate) fn receive(from: &mut BufReader<TcpStream>, without_body: bool) -> io::Result<Answer> {
     let mut answer = Answer::default();
     let first = line(from)?;

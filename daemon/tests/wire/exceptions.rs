@@ -1,11 +1,11 @@
-//! Recorded steps that are skipped, or that have another answer on purpose.
+//! Recorded steps that are skipped, or that have another response on purpose.
 
 /// The difference of a step from the recording.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Exception {
     /// The step is skipped.
     Skipped { why: &'static str },
-    /// This status is correct as well. The rest of the recorded answer is then ignored.
+    /// This status is correct as well. The rest of the recorded response is then ignored.
     Status { status: u16, why: &'static str },
 }
 

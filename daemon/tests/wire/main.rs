@@ -93,7 +93,7 @@ fn command(data: &std::path::Path, http: SocketAddr) -> Command {
 
 #[test]
 fn recorded_requests_are_answered_as_consul_answered_them() {
-    // The tests can run against any other server of this API, to compare its answers.
+    // The tests can run against any other server of this API, to compare its responses.
     let given = std::env::var("KONSUL_WIRE_SERVER").ok();
     let given = given.map(|address| Address(address.parse().expect("KONSUL_WIRE_SERVER is an IP:PORT")));
     let node = given.is_none().then(Node::start);

@@ -1,8 +1,8 @@
-//! Compares an answer with a recorded one that contains placeholders.
+//! Compares a response with a recorded one that contains placeholders.
 //!
 //! `<any> <uint> <uuid> <string> <object> <duration> <timestamp> <hex>` stand for values, also within a text. The elements of an array that
-//! begins with `<set>` may have any order, and an array that ends with `<more>` may be longer. An object with the member `...` may have
-//! additional members.
+//! begins with `<set>` may have any order, and an array that ends with `<more>` may be longer. An object with the field `...` may have
+//! additional fields.
 
 use serde_json::Value;
 

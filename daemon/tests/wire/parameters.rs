@@ -1,4 +1,4 @@
-//! The parameters and members in the API documentation of Consul 2.1 that Konsul lacks. Each one is refused, or the manual names it.
+//! The parameters and fields in the API documentation of Consul 2.1 that Konsul lacks. Each one is refused, or the manual names it.
 
 use crate::support::{Cluster, Node, Reply, ask, konsulctl};
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ const REFUSED_PARAMETERS: [(&str, &str, &str, &str); 7] = [
     ("GET catalog/nodes", "partition", "team", "default"),
 ];
 
-/// Each row has a request, the path of a member in its body, a value that is refused, and one that means nothing.
+/// Each row has a request, the path of a field in its body, a value that is refused, and one that means nothing.
 const REFUSED_MEMBERS: [(&str, &str, &str, &str); 22] = [
     ("PUT agent/service/register", "Ports", r#"[{"name":"http","port":80}]"#, "[]"),
     ("PUT agent/service/register", "AI", r#"{"Role":"mcp-server"}"#, "{}"),
@@ -113,7 +113,7 @@ fn a_parameter_of_consul_is_honoured_or_refused_or_named_in_the_manual() {
             *path.split('.').fold(&mut body, |object, name| &mut object[name]) = serde_json::from_str(value).unwrap();
             server.ask(request, &body.to_string())
         };
-        // Some errors name the member in the singular.
+        // Some errors name the field in the singular.
         assert_names(&with(refused), path.rsplit('.').next().unwrap().trim_end_matches('s'));
         let without = server.ask(request, &body(request, &format!("without{row}")).to_string());
         let accepted = with(nothing);

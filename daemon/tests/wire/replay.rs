@@ -1,4 +1,4 @@
-//! Replays recorded steps: fills in values of earlier answers, sends the request, waits, and compares the answer.
+//! Replays recorded steps: fills in values of earlier responses, sends the request, waits, and compares the response.
 
 use crate::client::{self, Address, Answer, Request};
 use crate::exceptions::{self, Exception};
@@ -24,7 +24,7 @@ pub(crate) struct Replay {
     waiting: BTreeMap<String, (JoinHandle<io::Result<Timed>>, Value)>,
 }
 
-/// An answer, and the time until it arrived in seconds.
+/// A response, and the time until it arrived in seconds.
 struct Timed {
     answer: Answer,
     seconds: f64,

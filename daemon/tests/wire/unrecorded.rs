@@ -179,7 +179,7 @@ impl Server {
         assert_eq!([0, 1, 2].map(|at| checks[at]["Type"].as_str()), ["http", "", "own"].map(Some));
     }
 
-    /// Checks that an answer counts towards the memory limit for answers while its client does not read it.
+    /// Checks that a response counts towards the memory limit for responses while its client does not read it.
     fn counts_every_answer(&self) {
         let note = "n".repeat(50_000);
         for n in 0..18 {

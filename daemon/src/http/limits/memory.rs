@@ -1,6 +1,6 @@
 //! The memory budget that the request bodies and responses of all clients share, regardless of how slowly the clients read.
 //!
-//! A share belongs to the bytes that it was reserved for ([`Share::hold`]) and is returned with them. A response that many
+//! A reservation belongs to the bytes that it was reserved for ([`Share::hold`]) and is returned with them. A response that many
 //! clients read counts once, and a response that waits in the queue of a connection still counts.
 
 use crate::memory_limit;
@@ -77,7 +77,7 @@ impl Memory {
 }
 
 impl Share {
-    /// Returns these bytes, which release the share when the last reference to them is dropped.
+    /// Returns these bytes, which release the reservation when the last reference to them is dropped.
     pub(crate) fn hold(self, bytes: impl AsRef<[u8]> + Send + 'static) -> Bytes {
         struct Held<B> {
             bytes: B,

@@ -102,7 +102,7 @@ impl LiveLimits {
         self.0.limits.store(Arc::new(limits));
     }
 
-    /// Returns the limits for a short look. The guard must not be held.
+    /// Returns the limits for brief use. The guard must not be held.
     pub(crate) fn now(&self) -> Guard<Arc<HttpLimits>> {
         self.0.limits.load()
     }
@@ -148,7 +148,7 @@ impl LiveLimits {
         self.0.memory.used()
     }
 
-    /// Counts a request from this address against the rate limit, or that of a `host` without a server. If the limit is reached, returns how
+    /// Counts a request from this address against the rate limit, or that of the agent `host`. If the limit is reached, returns how
     /// long the client should wait.
     pub(crate) fn ask(&self, from: IpAddr, host: Option<&Arc<str>>) -> Result<(), Duration> {
         let rate = self.0.rate.load();

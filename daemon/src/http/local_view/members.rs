@@ -149,7 +149,7 @@ fn member_status(view: &View, name: &str) -> Result<u8, ApiError> {
     Ok(if has_failed { FAILED } else { ALIVE })
 }
 
-/// Describes a host with an agent, as Consul describes its clients.
+/// Describes an agent, as Consul describes its clients.
 pub(crate) fn with_agent(name: &str, node: &Node<'_>, datacenter: &str) -> AgentMember {
     let build = format!("{CONSUL_VERSION}:");
     let tags = [("role", "node"), ("dc", datacenter), ("id", node.id), ("build", &build), ("segment", "")];
@@ -167,7 +167,7 @@ fn agent(context: &Context, view: &View, host: &AgentHost<'_>) -> Result<AgentMe
     Ok(AgentMember { status: member_status(view, host.name)?, ..member })
 }
 
-/// Returns every member that this node knows, and the hosts with an agent.
+/// Returns every member that this node knows, and the agents.
 pub(super) async fn all(context: &Context) -> Result<Vec<AgentMember>, ApiError> {
     let view = context.view(Consistency::Stale).await?;
     let members = context.cluster.consensus.status().members.into_iter().map(|known| {

@@ -1,4 +1,4 @@
-//! A member answers the questions of its own host from what it knows of the cluster.
+//! A member answers the requests of its own host from what it knows of the cluster.
 
 pub(crate) mod members;
 pub(crate) mod rights;
@@ -90,7 +90,7 @@ impl Servers for Context {
 }
 
 impl Sought<'_> {
-    /// Returns whether it was registered with the agent of this host, and the client has the right to know that.
+    /// Returns whether it was registered with the agent of this host, and the client has the permission to know that.
     fn is_on(self, view: &View, host: &str, guard: &Guard) -> Result<bool, StateError> {
         Ok(match self {
             Sought::Service(id) => view.service(host, id)?.is_some_and(|row| {

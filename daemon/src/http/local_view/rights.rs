@@ -1,4 +1,4 @@
-//! The rights that a client needs to change services and checks of this host.
+//! The permissions that a client needs to change services and checks of this host.
 
 use crate::acl::Guard;
 use crate::checks::{CheckDefinition, Probe, ServiceDefinition};
@@ -17,7 +17,7 @@ pub(crate) struct RightsChecker<'c, R> {
 }
 
 impl<R: Registered> RightsChecker<'_, R> {
-    /// Returns an error that names the missing right, as Consul's agents do.
+    /// Returns an error that names the missing permission, as Consul's agents do.
     pub(crate) fn check(&self, changes: &[HostChange<'_>]) -> Result<(), ApiError> {
         changes.iter().try_for_each(|change| self.change(*change)).map_err(|error| match error {
             ApiError::Denied { denied, .. } => ApiError::Denied { denied, is_explained: true },
@@ -40,7 +40,7 @@ impl<R: Registered> RightsChecker<'_, R> {
         }
     }
 
-    /// Checks the right to change the check with this id, if it exists.
+    /// Checks the permission to change the check with this id, if it exists.
     fn known_check(&self, id: &str) -> Result<(), ApiError> {
         rights::of_known_check(&self.guard, &self.rows, self.host, id)
     }
@@ -53,7 +53,8 @@ impl<R: Registered> RightsChecker<'_, R> {
         })
     }
 
-    /// Checks the rights for an alias check. It copies the status and output of other checks, so the client must be allowed to read those.
+    /// Checks the permissions for an alias check. It copies the status and output of other checks, so the client must be allowed to read
+    /// those.
     fn followed(&self, wanted: &CheckDefinition) -> Result<(), ApiError> {
         let Probe::Alias { node, service_id } = &wanted.job.probe else { return Ok(()) };
         let node = if node.is_empty() { self.host } else { node.as_str() };

@@ -46,7 +46,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::SetOnce;
 
-/// The path of the requests that a host without a server sends itself.
+/// The path of the requests that an agent sends itself.
 const OF_AGENTS: &str = "/v1/internal/agent/";
 /// The request with which the answering host leaves the cluster.
 const LEAVE: &str = "/v1/cluster/leave";
@@ -274,7 +274,7 @@ async fn dispatch(
     }
 }
 
-/// Counts a refused request, and records the right that its client lacks.
+/// Counts a refused request, and records the permission that its client lacks.
 fn count_refused(node: NodeState<'_>, client: &Client, request: &ApiRequest<'_>, error: &ApiError) {
     match error {
         ApiError::SlowBody { .. } => node.host().refused().slow_body.inc(),
@@ -389,7 +389,7 @@ async fn admitted(
     Ok(response)
 }
 
-/// Handles a request on a host without a server: those about the host here, and all others on a server.
+/// Handles a request on an agent: those about the host here, and all others on a server.
 async fn without_server(
     agent: &AgentNode,
     route: &Route,

@@ -191,8 +191,8 @@ async fn settle(node: &impl Postpones, pending: &PendingChange) -> bool {
     }
 }
 
-/// Returns whether a server that has a leader answers again. While this host is cut off, the last known rights of clients count. They may
-/// have been revoked since.
+/// Returns whether a server that has a leader answers again. While this host is cut off, the last known permissions of clients count. They
+/// may have been revoked since.
 async fn finds_server(agent: &AgentNode) -> bool {
     let question = upstream::request(Method::GET, "/v1/internal/agent/rights", Bytes::new());
     let Ok(question) = question else { return false };

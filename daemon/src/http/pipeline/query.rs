@@ -41,7 +41,7 @@ pub(super) async fn answer(
         // On the heap, so that requests that do not wait stay small.
         Some(seen) => {
             let wait = with_jitter(request.options.wait);
-            // If the token expires while its client waits, the wait ends then, and the rights are checked again.
+            // If the token expires while its client waits, the wait ends then, and the permissions are checked again.
             let wait = left.map_or(wait, |left| wait.min(left));
             let answered = tokio::select! {
                 biased;

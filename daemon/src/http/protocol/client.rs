@@ -12,12 +12,12 @@ pub(crate) enum Client {
     Remote(SocketAddr),
     /// A client on the network that uses TLS, and the kind of the port that it connects to.
     Encrypted(SocketAddr, PortKind),
-    /// A host without a server. It forwards the requests of its clients, and sends its own.
+    /// An agent. It forwards the requests of its clients, and sends its own.
     Agent(Arc<AgentClient>),
     Local(Process),
 }
 
-/// A connection of a host without a server.
+/// A connection of an agent.
 #[derive(Debug)]
 pub(crate) struct AgentClient {
     pub(crate) address: SocketAddr,
@@ -73,7 +73,7 @@ impl Client {
         matches!(self, Client::Remote(address) if !address.ip().to_canonical().is_loopback())
     }
 
-    /// Returns the host without a server that sent the request.
+    /// Returns the agent that sent the request.
     pub(crate) fn agent(&self) -> Option<&AgentClient> {
         match self {
             Client::Agent(host) => Some(host),

@@ -67,18 +67,18 @@ pub(crate) enum ApiError {
     /// The token was deleted, has expired, or never existed.
     #[error("ACL not found")]
     UnknownToken,
-    /// The client lacks a right. A header names the right, and so does the text in those cases where Consul's does.
+    /// The client lacks a permission. A header names the permission, and so does the text in those cases where Consul's does.
     #[error("{denied}{}", if *.is_explained { format!(": Missing {}", of_agent(&.denied.missing)) } else { String::new() })]
     Denied { denied: Denied, is_explained: bool },
-    /// A server refuses the request of a host without a server. If a right is missing, a header names it.
+    /// A server refuses the request of an agent. If a permission is missing, a header names it.
     #[error("{text}")]
     DeniedByServer { text: String, missing: Option<String> },
     #[error("this node is not the leader; send the request to {leader} at {url}")]
     NotLeader { leader: String, url: String },
-    /// The client is a host without a server that the cluster does not know.
+    /// The client is an agent that the cluster does not know.
     #[error("this host is not in the cluster, or it was removed; join it with a new token")]
     UnknownHost,
-    /// A host without a server cannot answer, because it reaches none.
+    /// An agent cannot answer, because it reaches none.
     #[error("{}: {why}", NO_LEADER)]
     NoServer { why: String },
     #[error("read the request body")]
@@ -130,7 +130,7 @@ pub(crate) enum ApiError {
     Waiters { waiting: usize, max: usize },
 }
 
-/// Formats a missing right as Consul's agents do: `service:write on web`.
+/// Formats a missing permission as Consul's agents do: `service:write on web`.
 fn of_agent(missing: &Missing) -> String {
     let Missing { resource, name, level, .. } = missing;
     let on = if name.is_empty() { "" } else { " on " };
@@ -181,7 +181,7 @@ impl From<CatalogError> for ApiError {
             CatalogError::Denied { text, missing } => return ApiError::DeniedByServer { text, missing },
             CatalogError::Failed(failed) => failed,
         };
-        // Clients get the same answer as for requests that use the log without the agent.
+        // Clients get the same response as for requests that use the log without the agent.
         match failed.downcast::<ReadError>().map(|error| ApiError::Read(*error)) {
             Ok(error) => error,
             Err(failed) => match failed.downcast::<NotCommitted>() {
@@ -278,7 +278,7 @@ impl ApiError {
         [StatusCode::SERVICE_UNAVAILABLE, StatusCode::TOO_MANY_REQUESTS].contains(&self.status())
     }
 
-    /// Returns whether there was no leader, or a host without a server did not reach one.
+    /// Returns whether there was no leader, or an agent did not reach one.
     pub(crate) fn lacks_leader(&self) -> bool {
         matches!(self, ApiError::Read(ReadError::NoLeader { .. }) | ApiError::Propose(NotCommitted::NoLeader { .. }))
     }

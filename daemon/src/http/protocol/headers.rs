@@ -21,9 +21,9 @@ pub(crate) mod name {
     pub(crate) const LEADER_REDIRECT: HeaderName = HeaderName::from_static("x-leader-redirect");
     pub(crate) const ARCHIVE: HeaderName = HeaderName::from_static("x-konsul-archive");
     pub(crate) const SEGMENT: HeaderName = HeaderName::from_static("x-konsul-segment");
-    /// The right that a client lacks.
+    /// The permission that a client lacks.
     pub(crate) const MISSING: HeaderName = HeaderName::from_static("x-konsul-missing");
-    /// Marks a list from which elements are missing because the client lacks the rights to them.
+    /// Marks a list from which elements are missing because the client lacks the permissions for them.
     pub(crate) const SHORTENED: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
     /// The number of refusals that are missing from a list.
     pub(crate) const FORGOTTEN: HeaderName = HeaderName::from_static("x-konsul-forgotten");
@@ -35,27 +35,27 @@ pub(crate) mod name {
     pub(crate) const LEADER_URL: HeaderName = HeaderName::from_static("x-leader-url");
     /// Identifies the rows of a host.
     pub(crate) const HASH: HeaderName = HeaderName::from_static("x-konsul-hash");
-    /// SHA-256 of the public key of the cluster's authority.
+    /// SHA-256 of the public key of the cluster's CA.
     pub(crate) const PIN: HeaderName = HeaderName::from_static("x-konsul-pin");
     /// The addresses of all members, the leader first.
     pub(crate) const SERVERS: HeaderName = HeaderName::from_static("x-konsul-servers");
-    /// Marks an answer that has only those rows of a host that changed after this index.
+    /// Marks a response that has only those rows of a host that changed after this index.
     pub(crate) const SINCE: HeaderName = HeaderName::from_static("x-konsul-since");
     /// How many connections of one host a server accepts.
     pub(crate) const CONNECTIONS: HeaderName = HeaderName::from_static("x-konsul-connections");
-    /// The index of the state from which an answer was read.
+    /// The index of the state from which a response was read.
     pub(crate) const STATE: HeaderName = HeaderName::from_static("x-konsul-state");
     /// How long the client's token is still valid, in milliseconds.
     pub(crate) const VALID_FOR: HeaderName = HeaderName::from_static("x-konsul-valid-for");
-    /// The index of the newest change that took rights from clients.
+    /// The index of the newest change that took permissions from clients.
     pub(crate) const REVOKED: HeaderName = HeaderName::from_static("x-konsul-revoked");
-    /// Identifies what a host without a server knows of the cluster.
+    /// Identifies what an agent knows of the cluster.
     pub(crate) const CONTACTS: HeaderName = HeaderName::from_static("x-konsul-contacts");
     /// Identifies the permissions on which DNS replies depend.
     pub(crate) const DNS_RIGHTS: HeaderName = HeaderName::from_static("x-konsul-dns-rights");
-    /// The name of the datacenter, for a host without a server.
+    /// The name of the datacenter, for an agent.
     pub(crate) const DATACENTER: HeaderName = HeaderName::from_static("x-konsul-datacenter");
-    /// The answering server did not begin the request of a host without one, so another server may process it.
+    /// The answering server did not begin the request of an agent, so another server may process it.
     pub(crate) const UNPROCESSED: HeaderName = HeaderName::from_static("x-konsul-unprocessed");
     /// Whether the row existed that a change concerns.
     pub(crate) const EXISTED: HeaderName = HeaderName::from_static("x-konsul-existed");
@@ -91,7 +91,7 @@ pub(crate) mod value {
     pub(crate) const ZERO: HeaderValue = HeaderValue::from_static("0");
 }
 
-/// Room for the headers of nearly every response, so that the map is allocated once.
+/// Space for the headers of nearly every response, so that the map is allocated once.
 const HEADERS_USUAL: usize = 8;
 
 /// Returns a response without headers.
@@ -126,7 +126,7 @@ pub(crate) fn index(headers: &mut HeaderMap, index: Index) {
     headers.insert(name::INDEX, HeaderValue::from(index.get().max(1)));
 }
 
-/// Marks a list that was shortened because the client lacks rights, as Consul does.
+/// Marks a list that was shortened because the client lacks permissions, as Consul does.
 pub(crate) fn shortened(mut response: Response<Body>) -> Response<Body> {
     response.headers_mut().insert(name::SHORTENED, value::TRUE);
     response

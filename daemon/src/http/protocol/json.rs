@@ -92,7 +92,7 @@ pub(crate) fn base64(out: &mut Vec<u8>, bytes: &[u8]) {
     debug_assert_eq!(start + written, out.len());
 }
 
-/// Writes an entry with its members in Consul's order. `Session` is only present while the key is locked. `KeyBase64` is Konsul's own, for
+/// Writes an entry with its fields in Consul's order. `Session` is only present while the key is locked. `KeyBase64` is Konsul's own, for
 /// the rare key that is not UTF-8: JSON contains only text, so `Key` has replacement characters then, as in Consul.
 pub(crate) fn entry(out: &mut Vec<u8>, entry: &Entry<'_>) {
     entry_before_value(out, entry);
@@ -111,7 +111,7 @@ pub(crate) fn entry_before_value(out: &mut Vec<u8>, entry: &Entry<'_>) {
     out.extend_from_slice(b",\"Value\":");
 }
 
-/// Writes the members after the value.
+/// Writes the fields after the value.
 pub(crate) fn entry_after_value(out: &mut Vec<u8>, entry: &Entry<'_>) {
     if let Some(session) = entry.session {
         out.extend_from_slice(b",\"Session\":\"");

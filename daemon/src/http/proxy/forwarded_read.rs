@@ -1,4 +1,4 @@
-//! Recognizes equal reads on a host without a server.
+//! Recognizes equal reads on an agent.
 
 use crate::http::protocol::path;
 use crate::upstream;
@@ -10,16 +10,16 @@ use sha2::{Digest as _, Sha256};
 use std::borrow::Cow;
 use std::num::NonZeroU64;
 
-/// The headers on which the answer to a read depends. The host name counts, because that of a tenant only serves the tenant's routes.
+/// The headers on which the response to a read depends. The host name counts, because that of a tenant only serves the tenant's routes.
 const HEADERS: [HeaderName; 4] = [HOST, ACCEPT_ENCODING, AUTHORIZATION, HeaderName::from_static("x-consul-token")];
 
-/// How long a read waits for the next answer. After that, this host checks whether clients still repeat the read.
+/// How long a read waits for the next response. After that, this host checks whether clients still repeat the read.
 const NEXT_WITHIN: &str = "60s";
 
 /// Identifies a read. It is a hash, because a read contains the token of its client and may be long.
 pub(crate) type Digest = [u8; 32];
 
-/// A read with everything on which its answer depends, and nothing else. So equal reads may have the same answer.
+/// A read with everything on which its response depends, and nothing else. So equal reads may have the same response.
 #[derive(Debug, Clone)]
 pub(crate) struct ForwardedRead {
     target: Uri,
@@ -42,7 +42,7 @@ impl ForwardedRead {
         ForwardedRead { target, headers: self.headers.clone() }
     }
 
-    /// Returns the read that waits for the answer after the one with this index. `self` must not wait. `None`: it would be too long.
+    /// Returns the read that waits for the response after the one with this index. `self` must not wait. `None`: it would be too long.
     pub(crate) fn next(&self, seen: NonZeroU64) -> Option<ForwardedRead> {
         self.with(&format!("index={seen}&wait={NEXT_WITHIN}"))
     }

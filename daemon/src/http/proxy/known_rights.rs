@@ -1,4 +1,4 @@
-//! The rights of clients that servers have returned to a host without a server.
+//! The permissions of clients that servers have returned to an agent.
 
 use crate::acl::{Principal, Refusals};
 use crate::clock::Clock;
@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// The pause after a report of the rights that clients lacked.
+/// The pause after a report of the permissions that clients lacked.
 const REPORT_PAUSE: Duration = Duration::from_secs(5);
 
-/// The last rights of each client, and those that clients lacked.
+/// The last permissions of each client, and those that clients lacked.
 #[derive(Default)]
 pub(crate) struct KnownRights {
     by_client: Mutex<LastAnswers<Principal, Known>>,
@@ -24,14 +24,14 @@ pub(crate) struct KnownRights {
 
 struct Known {
     rights: Arc<AgentRights>,
-    /// The newest change that took rights from clients, as far as this host knew when it asked.
+    /// The newest change that took permissions from clients, as far as this host knew when it asked.
     revoked: Index,
     at: Instant,
 }
 
 impl KnownRights {
-    /// Returns the rights of a client and their age, unless its token has expired, or clients have lost rights since. `revoked`: the index
-    /// of the newest such change.
+    /// Returns the permissions of a client and their age, unless its token has expired, or clients have lost permissions since. `revoked`:
+    /// the index of the newest such change.
     pub(crate) fn of(&self, who: Principal, revoked: Index, now_ms: u64) -> Option<(Arc<AgentRights>, Duration)> {
         let mut known = lock(&self.by_client);
         let is_valid = |rights: &AgentRights| rights.expires_ms == 0 || now_ms < rights.expires_ms;
@@ -40,7 +40,7 @@ impl KnownRights {
         Some((Arc::clone(rights), at.elapsed()))
     }
 
-    /// Keeps new rights.
+    /// Keeps new permissions.
     pub(crate) fn keep(&self, who: Principal, rights: Arc<AgentRights>, revoked: Index) {
         let now = Instant::now();
         lock(&self.by_client).keep(who, Known { rights, revoked, at: now }, 0, now);
@@ -52,7 +52,7 @@ impl KnownRights {
     }
 }
 
-/// Sends the rights that clients lacked on this host to a server, which lists them for operators.
+/// Sends the permissions that clients lacked on this host to a server, which lists them for operators.
 pub(crate) async fn report_refusals(refusals: Refusals, upstream: Upstream, clock: Clock) {
     loop {
         refusals.until_added().await;

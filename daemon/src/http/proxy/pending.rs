@@ -37,7 +37,7 @@ pub(crate) struct PendingChange {
     pub(crate) token: Option<String>,
     /// Whether the client is an administrator of this host.
     pub(crate) is_local: bool,
-    /// Whether this host knew the rights of the client. All other clients together have the share of one.
+    /// Whether this host knew the permissions of the client. All other clients together have the share of one.
     pub(crate) is_judged: bool,
 }
 

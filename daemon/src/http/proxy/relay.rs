@@ -1,4 +1,4 @@
-//! Sends requests of clients from a host without a server to a server, and returns its responses.
+//! Sends requests of clients from an agent to a server, and returns its responses.
 
 use crate::http::limits::LiveLimits;
 use crate::http::protocol::body::Body;
@@ -27,8 +27,8 @@ use tokio_util::task::TaskTracker;
 /// Long responses that clients read at the same time. Each holds up to a stream's window, and together they leave half of the connection's
 /// window to other responses.
 const TRANSFERS_MAX: usize = 2_048;
-/// How long the query may take that keeps an answer current. Servers answer it after a minute at the latest, but a proxy may have dropped it
-/// without closing the connection.
+/// How long the query may take that keeps a response current. Servers answer it after a minute at the latest, but a proxy may have dropped
+/// it without closing the connection.
 const FOLLOWED_MAX: Duration = Duration::from_secs(70);
 /// The usual length from which on a response is sent while it is received.
 pub(crate) const WHOLE_BYTES_MAX: usize = 64 << 10;
@@ -60,9 +60,9 @@ pub(crate) struct Relay {
     limits: LiveLimits,
     queues: Arc<ClientQueues>,
     transfers: Arc<Semaphore>,
-    /// Owns the tasks that send long responses, and those that keep answers current.
+    /// Owns the tasks that send long responses, and those that keep responses current.
     pub(crate) tasks: TaskTracker,
-    /// The last answers to reads that may be stale.
+    /// The last responses to reads that may be stale.
     pub(crate) kept: KeptAnswers,
 }
 
@@ -84,7 +84,7 @@ impl Relay {
     }
 
     /// Sends a read that waits for a change. If this host uses another server in the meantime, or if the connection is lost, the same
-    /// read is sent without waiting. `kept_as`: identifies the read whose answer is kept.
+    /// read is sent without waiting. `kept_as`: identifies the read whose response is cached.
     pub(crate) async fn watch(
         self,
         read: ForwardedRead,
@@ -113,7 +113,7 @@ impl Relay {
         Relay { upstream: self.upstream.watching(), ..self.clone() }
     }
 
-    /// Sends a read that waits for a change. Returns `None` if this host uses another server before the answer arrives.
+    /// Sends a read that waits for a change. Returns `None` if this host uses another server before the response arrives.
     async fn next(
         &self,
         waiting: Request<upstream::Body>,
@@ -124,7 +124,7 @@ impl Relay {
         self.upstream.moved().run_until_cancelled(exchanged).await
     }
 
-    /// Keeps the answer to a read current as long as clients repeat it.
+    /// Keeps the response to a read current as long as clients repeat it.
     pub(crate) async fn follow(self, read: ForwardedRead, mut follower: Follower) {
         while let Some(waiting) = read.next(follower.seen) {
             let answer = tokio::select! {
@@ -138,7 +138,7 @@ impl Relay {
     }
 
     /// Sends a request. Its body is sent while the client sends it, and a response that is longer than `whole_max` while it is received.
-    /// `kept_as`: identifies the read whose answer is kept.
+    /// `kept_as`: identifies the read whose response is cached.
     pub(crate) async fn send(
         &self,
         request: Request<upstream::Body>,
@@ -159,8 +159,8 @@ impl Relay {
         *request.headers_mut() = end_to_end(received);
         let is_read = request.method() == Method::GET;
         let (head, mut body) = self.processed(request).await?.into_parts();
-        // The next request of this host itself may take seconds, and until then clients would get kept answers. A server may answer a read
-        // without a leader, and not say so.
+        // The next request of this host itself may take seconds, and until then clients would get cached responses. A server may answer a
+        // read without a leader, and not say so.
         if has_leader(&head) && (head.headers.contains_key(name::KNOWN_LEADER) || !is_read && head.status.is_success())
         {
             self.upstream.confirm();
@@ -177,7 +177,7 @@ impl Relay {
             is_whole = receive(&mut body, &mut whole, whole_max).await?;
         }
         let body = if is_whole {
-            // Such a response may be kept for long.
+            // Such a response may be cached for long.
             whole.shrink_to_fit();
             Body::from(whole)
         } else {

@@ -1,11 +1,11 @@
 //! Clients with equal blocking queries share the requests to a server.
 //!
-//! A client only gets an answer to a request that was sent after the client asked. Otherwise, a program that has just taken a lock could
-//! read the state before it. So the first client gets the answer to its own query. The clients that ask in the meantime form a group. As
+//! A client only gets a response to a request that was sent after the client asked. Otherwise, a program that has just taken a lock could
+//! read the state before it. So the first client gets the response to its own query. The clients that ask in the meantime form a group. As
 //! soon as the query is answered, one further request is sent for the group, which does not wait for a change. No client waits for longer
 //! than it asked for, because equal queries have the same `wait`, and the first one began earlier.
 //!
-//! Clients that ask after that begin a new query, which waits again. If they also got an answer at once, clients would ask all the time
+//! Clients that ask after that begin a new query, which waits again. If they also got a response at once, clients would ask all the time
 //! while nothing changes.
 
 use crate::http::proxy::forwarded_read::Digest;
@@ -16,23 +16,23 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// The queries that wait at a server. Cheap to clone. `A`: the answer for a group.
+/// The queries that wait at a server. Cheap to clone. `A`: the response for a group.
 #[derive(Clone)]
 pub(crate) struct SharedQuestions<A> {
     /// The clients that have joined each query.
     groups: Arc<Mutex<HashMap<Digest, Arc<Group<A>>>>>,
-    /// Owns the tasks that wait for the answers.
+    /// Owns the tasks that wait for the responses.
     tasks: TaskTracker,
-    /// Cancelled when the host stops, which ends all waiting queries.
+    /// Cancelled when the host stops, which ends all blocking queries.
     stop: CancellationToken,
 }
 
-/// Sends the answer to the clients of a group, which are its receivers.
+/// Sends the response to the clients of a group, which are its receivers.
 type Group<A> = watch::Sender<Option<A>>;
 
-/// Where a client gets its answer.
+/// Where a client gets its response.
 pub(crate) enum Place<F, A> {
-    /// The client is the first one. If the host stops, there is no answer.
+    /// The client is the first one. If the host stops, there is no response.
     First(oneshot::Receiver<F>),
     InGroup(watch::Receiver<Option<A>>),
 }
@@ -49,8 +49,8 @@ impl<A: Clone + Send + Sync + 'static> SharedQuestions<A> {
         SharedQuestions { groups: Arc::default(), tasks, stop }
     }
 
-    /// Joins the query of another client, or begins a new one. `waiting`: sends the query and returns its answer. `at_once`: does the same
-    /// for the group, without waiting for a change.
+    /// Joins the query of another client, or begins a new one. `waiting`: sends the query and returns its response. `at_once`: does the
+    /// same for the group, without waiting for a change.
     pub(crate) fn ask<F: Send + 'static>(
         &self,
         digest: Digest,
@@ -69,7 +69,7 @@ impl<A: Clone + Send + Sync + 'static> SharedQuestions<A> {
         Place::First(answer)
     }
 
-    /// Returns when all clients have their answers, or have disconnected.
+    /// Returns when all clients have their responses, or have disconnected.
     async fn run<F>(
         self,
         mut question: Question<F, A>,
@@ -96,7 +96,7 @@ impl<A: Clone + Send + Sync + 'static> SharedQuestions<A> {
         }
     }
 
-    /// Closes the question as soon as all its clients have disconnected.
+    /// Closes the query as soon as all its clients have disconnected.
     async fn abandoned<F>(&self, question: &mut Question<F, A>) {
         question.first.closed().await;
         loop {
@@ -123,7 +123,7 @@ mod tests {
         SharedQuestions::new(TaskTracker::new(), CancellationToken::new())
     }
 
-    /// Asks a question. Its first answer is the one of `waiting`, and that of its group is 2.
+    /// Asks a query. Its first response is the one of `waiting`, and that of its group is 2.
     fn first(questions: &SharedQuestions<u32>, waiting: oneshot::Receiver<u32>) -> oneshot::Receiver<u32> {
         match questions.ask(QUERY, async move { waiting.await.unwrap() }, async { 2 }) {
             Place::First(answer) => answer,
@@ -149,7 +149,7 @@ mod tests {
         for client in &mut group {
             assert_eq!(*client.wait_for(Option::is_some).await.unwrap(), Some(2));
         }
-        // The next client begins a new question.
+        // The next client begins a new query.
         let (answer, waiting) = oneshot::channel();
         let own = first(&questions, waiting);
         answer.send(3).unwrap();

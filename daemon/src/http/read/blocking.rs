@@ -7,8 +7,8 @@
 //! then wakes the clients. So the thread that publishes changes wakes only one task, regardless of the number of waiting clients.
 //!
 //! The threads for large responses open a large response once per group, and all clients of the group read the same view. Afterwards, the
-//! query rests for a time proportional to the cost of the response, so that a large tree that changes all the time does not use all the
-//! time.
+//! query is throttled for a time proportional to the cost of the response, so that a large tree that changes all the time does not use all
+//! the time.
 //!
 //! This module does not depend on requests or headers.
 
@@ -66,7 +66,7 @@ pub(crate) struct Blocking {
 #[derive(Clone)]
 struct Looker {
     reader: Reader,
-    /// The cost of large responses by query, as long as one is written or the query rests.
+    /// The cost of large responses by query, as long as one is written or the query is throttled.
     costs: Arc<Mutex<Costs>>,
 }
 
@@ -293,15 +293,15 @@ impl Looker {
         Ok(opened)
     }
 
-    /// Returns the total cost of responses to this question.
+    /// Returns the total cost of responses to this query.
     fn cost(&self, question: &Question) -> Arc<Cost> {
         let mut costs = lock(&self.costs);
-        // Keeps the cost of questions that rest, and of those whose response is still being written.
+        // Keeps the cost of queries that rest, and of those whose response is still being written.
         costs.retain(|_, cost| Arc::strong_count(cost) > 1 || cost.rest_until() > std::time::Instant::now());
         costs.entry(question.clone()).or_default().clone()
     }
 
-    /// Returns the time until which a question rests, if its last response was expensive.
+    /// Returns the time until which a query is throttled, if its last response was expensive.
     fn rest_until(&self, question: &Question) -> Option<Instant> {
         let rested = Instant::from_std(lock(&self.costs).get(question)?.rest_until());
         (rested > Instant::now()).then_some(rested)
@@ -314,7 +314,7 @@ impl Group {
         loop {
             watch.changed().await;
             let changed = self.last_change.at();
-            // When a client loses rights, every group is woken. Most responses are unchanged then, and need not be encoded.
+            // When a client loses permissions, every group is woken. Most responses are unchanged then, and need not be encoded.
             let before = self.latest.get().map_or(0, |latest| latest.look.index.get());
             // Each member has a permit, and the current state of this node is newer than all of them.
             let looked = match looker.consensus().permit(Consistency::Stale).await {

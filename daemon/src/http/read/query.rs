@@ -26,13 +26,13 @@ pub(crate) struct Question {
 }
 
 impl Question {
-    /// Returns the current rights of the client.
+    /// Returns the current permissions of the client.
     pub(crate) fn guard(&self, view: &View) -> Result<Guard, AccessError> {
         self.access.guard(self.query.asker(self.asker, view), view)
     }
 
-    /// Calls [`Query::look`], and marks a response from which the client's lack of rights has removed elements. `guard` must be created for
-    /// this call.
+    /// Calls [`Query::look`], and marks a response from which the client's lack of permissions has removed elements. `guard` must be
+    /// created for this call.
     pub(crate) fn look(
         &self,
         view: &View,
@@ -60,12 +60,12 @@ impl Hash for Question {
 }
 
 /// A read of replicated state that can wait for a change. Clients with equal queries share one response, so the query contains everything
-/// that the response depends on, except the rights of the client ([`Question`]).
+/// that the response depends on, except the permissions of the client ([`Question`]).
 pub(crate) trait Query: Identity + fmt::Debug + Send + Sync {
     /// Returns the topics that the query depends on. Other changes wake no client.
     fn topics(&self) -> Vec<Topic>;
 
-    /// Returns the identity whose rights apply to the response.
+    /// Returns the identity whose permissions apply to the response.
     fn asker(&self, client: Caller, _view: &View) -> Caller {
         client
     }
@@ -134,7 +134,7 @@ pub(crate) enum Answer {
     Refused(Box<str>),
     /// JSON that is written while it is sent.
     Large(Arc<SharedView>),
-    /// A small response from which elements are missing because the client lacks the rights to them. It is not cached.
+    /// A small response from which elements are missing because the client lacks the permissions for them. It is not cached.
     Shortened(Box<Answer>),
 }
 
@@ -185,7 +185,7 @@ impl ReadResult {
         ReadResult { answer: self.answer.map(|answer| Answer::Shortened(Box::new(answer))), ..self }
     }
 
-    /// Returns the response of a look with `seen` = 0.
+    /// Returns the response of a read with `seen` = 0.
     pub(crate) fn into_answer(self) -> (Index, Answer) {
         (self.index, self.answer.expect("an index is at least 1, so greater than 0, and then there is an answer"))
     }

@@ -15,16 +15,16 @@ const PART_MAX: usize = 8;
 /// The memory that a cached response uses in addition to its bytes.
 const ANSWER_BYTES: usize = 512;
 
-/// Identifies a response: two responses to the same question are equal if their stamps are.
+/// Identifies a response: two responses to the same query are equal if their stamps are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Stamp {
     /// The index of the response.
     pub(crate) index: Index,
-    /// The index of the client's rights.
+    /// The index of the client's permissions.
     pub(crate) rights: Index,
 }
 
-/// The cached responses by question, each with its stamp.
+/// The cached responses by query, each with its stamp.
 #[derive(Default)]
 pub(crate) struct RecentAnswers {
     kept: Mutex<CachedAnswers>,

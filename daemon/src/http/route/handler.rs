@@ -32,7 +32,7 @@ pub(crate) enum Handler {
     Member(ByMember),
     /// Handles requests about a host that belongs to a cluster. Cannot access the log, except through the catalog of the agent.
     Agent(ByAgent),
-    /// Makes the [`Change`](crate::http::change::Change) that the request describes. A host without a server stores it while no server can
+    /// Makes the [`Change`](crate::http::change::Change) that the request describes. An agent stores it while no server can
     /// take it.
     Change,
     /// Handles requests about this process on any host, at once.

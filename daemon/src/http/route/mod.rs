@@ -23,7 +23,7 @@ pub struct Route {
     pub reads: Reads,
     /// Whether responses name the consistency that they were read with. Consul only does so for the catalog.
     pub(crate) tells_consistency: bool,
-    /// The right that the client's token needs if access control is on.
+    /// The permission that the client's token needs if access control is on.
     pub acl: Acl,
     /// Whether errors are text, as in Consul, or JSON.
     pub errors: Errors,
@@ -85,7 +85,7 @@ pub enum Reads {
 pub enum Acl {
     /// Every client may use the route.
     Nothing,
-    /// The connection of a host without a server. Other clients cannot use the route.
+    /// The connection of an agent. Other clients cannot use the route.
     AgentHost,
     /// The admin socket. An agent forwards such a request only for its own administrators.
     Administrator,
@@ -93,15 +93,15 @@ pub enum Acl {
     OwnToken,
     /// Depends on the operations in the body.
     Operations,
-    /// The right to read each host, service and check, by name.
+    /// The permission to read each host, service and check, by name.
     CatalogRead,
-    /// The right to change each of them.
+    /// The permission to change each of them.
     CatalogWrite,
-    /// The right to read this resource. If such resources have names, it depends on the name.
+    /// The permission to read this resource. If such resources have names, it depends on the name.
     Read(Resource),
-    /// The right to change this resource.
+    /// The permission to change this resource.
     Write(Resource),
-    /// The right to change access control, because the route could be used to gain any other right.
+    /// The permission to change access control, because the route could be used to gain any other permission.
     Management,
 }
 
@@ -138,7 +138,7 @@ pub(crate) const PRETTY: Param = Param::new("pretty", "Indent the JSON.");
 pub(crate) struct RouteBuilder(Route);
 
 impl RouteBuilder {
-    /// Begins a route with Consul's error format that needs no rights.
+    /// Begins a route with Consul's error format that needs no permissions.
     pub(crate) const fn new(method: Method, template: &'static str, summary: &'static str) -> RouteBuilder {
         RouteBuilder(Route {
             method,

@@ -16,7 +16,7 @@ pub enum RequestBody {
     },
     /// A form, as browsers and OAuth clients send it.
     Form {
-        /// The members of the form. Each is a text.
+        /// The fields of the form. Each is a text.
         members: &'static [Param],
     },
     /// JSON.

@@ -48,7 +48,7 @@ pub(crate) const ROUTES: &[Route] = &[
 const PATH: Param = Param::new("path", "The name of the tenant, and the document.");
 const TENANT: Param = Param::new("tenant", "The name of the tenant.");
 
-/// The members of the form. [`grant`] reads them.
+/// The fields of the form. [`grant`] reads them.
 const FORM_MEMBERS: [Param; 5] = [
     Param::new("grant_type", "Always `client_credentials`."),
     Param::new("client_id", "The client, unless the header Authorization names it."),
@@ -219,7 +219,7 @@ pub(crate) fn receives_secret(route: &Route) -> bool {
     route.method == Method::Post && route.template() == "/t/{path}"
 }
 
-/// Returns the response to a client that sends a secret in clear text. A host without a server does not forward such a request.
+/// Returns the response to a client that sends a secret in clear text. An agent does not forward such a request.
 pub(crate) fn refuse_clear_text() -> Response<Body> {
     refuse(&clear_text())
 }

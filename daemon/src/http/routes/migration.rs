@@ -199,7 +199,7 @@ fn read_entries(mut lines: File, value_bytes_max: u64, to: &mut Chunker) -> Resu
     Ok(())
 }
 
-/// Lists what is needed to register the services and checks of this host with an agent of Consul. It may contain secrets.
+/// Lists what is needed to register the services and checks of this agent of Consul. It may contain secrets.
 async fn definitions(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let own = context.agent.own().await?;
     let list = move || {

@@ -69,7 +69,7 @@ pub(super) fn client(process: Process) -> Client {
     }
 }
 
-/// Calls `with` with a path to the same file that fits into the address of a socket, which has room for 107 bytes.
+/// Calls `with` with a path to the same file that fits into the address of a socket, which has space for 107 bytes.
 fn with_short<T>(path: &Path, with: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     match (path.parent(), path.file_name()) {
         (Some(dir), Some(name)) if path.as_os_str().len() > 107 => {

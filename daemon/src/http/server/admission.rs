@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::task::AbortHandle;
 
-/// This fraction (1/n) of a client's connections is closed at once, so that the next clients find a place without a search.
+/// This fraction (1/n) of a client's connections is closed at once, so that the next clients find a slot without a search.
 const CLOSED_SHARE: usize = 16;
 /// The pause after a search that found no idle connection, because a search visits every connection.
 const SEARCH_PAUSE: Duration = Duration::from_millis(100);
@@ -23,7 +23,7 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(crate) struct Admission {
     limits: LiveLimits,
-    /// Counts idle connections that were closed to make room.
+    /// Counts idle connections that were closed to make space.
     closed: Counter,
     open: Mutex<Open>,
 }
@@ -37,7 +37,7 @@ struct Open {
     searched_in_vain: Option<Instant>,
 }
 
-/// The place of one open connection, which becomes free on drop.
+/// The slot of one open connection, which becomes free on drop.
 #[derive(Debug)]
 pub(crate) struct ConnectionSlot {
     admission: Arc<Admission>,
@@ -117,7 +117,7 @@ impl Admission {
         Arc::new(Admission { limits, closed, open: Mutex::default() })
     }
 
-    /// Reserves a place for one more connection of this client.
+    /// Reserves a slot for one more connection of this client.
     pub(crate) fn enter(self: &Arc<Admission>, client: IpAddr) -> Result<ConnectionSlot, Full> {
         let (max, per_client_max) = {
             let limits = self.limits.now();
@@ -144,7 +144,7 @@ impl Admission {
     }
 }
 
-/// Returns the share of all places that one client may use: three quarters, so that it never locks out all others.
+/// Returns the share of all slots that one client may use: three quarters, so that it never locks out all others.
 fn share(max: usize) -> usize {
     max - max / 4
 }
@@ -174,7 +174,7 @@ impl Open {
 
     fn leave(&mut self, client: IpAddr, number: u64) {
         let Some(connections) = self.clients.get_mut(&client) else { return };
-        // A connection that was closed to make room has already been removed.
+        // A connection that was closed to make space has already been removed.
         if connections.remove(&number).is_some() {
             self.total -= 1;
         }

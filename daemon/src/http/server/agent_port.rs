@@ -1,4 +1,4 @@
-//! Serves hosts without a server. Their connections come from the port for other nodes, which has verified that the client holds its key.
+//! Serves agents. Their connections come from the port for other nodes, which has verified that the client holds its key.
 
 use super::tls_port::serve_stream;
 use super::{Backend, Server, agent_streams};
@@ -31,7 +31,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::server::TlsStream;
 use tokio_util::task::TaskTracker;
 
-/// The most connections of all hosts without a server, for each protocol.
+/// The most connections of all agents, for each protocol.
 const CONNECTIONS_MAX: usize = 16_384;
 /// The most HTTP/2 connections of one host. It uses one, but former ones may still complete their requests.
 const HTTP2_PER_HOST_MAX: usize = 16;

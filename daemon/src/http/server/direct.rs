@@ -39,9 +39,9 @@ const AHEAD_BYTES_MAX: usize = 8 * 1024;
 const COPY_BYTES_MAX: usize = 16 * 1024;
 /// The largest body of a request. It does not count in the memory for request bodies.
 const BODY_BYTES_MAX: usize = 4 * 1024;
-/// A host without a server sends this while its request waits, to show that it is alive. HTTP allows an empty line between two requests.
+/// An agent sends this while its request waits, to show that it is alive. HTTP allows an empty line between two requests.
 const EMPTY_LINE: &[u8] = b"\r\n";
-/// The answer to it: the request still waits.
+/// The response to it: the request still waits.
 const STILL_WAITS: &[u8] = b"HTTP/1.1 102 Processing\r\n\r\n";
 /// The usual size of a response's head.
 const HEAD_BYTES: usize = 320;

@@ -1,7 +1,7 @@
 //! Handles clients that close their side of the connection before they have received the response.
 //!
 //! `nc -N` closes its side after the request and still reads the response. A client that has exited looks the same. So every request is
-//! answered. Only a query that waits for a change is not continued for minutes, because queries of exited clients would occupy places.
+//! answered. Only a query that waits for a change is not continued for minutes, because queries of exited clients would occupy slots.
 
 use crate::http::protocol::body::Body;
 use crate::http::protocol::error::ApiError;

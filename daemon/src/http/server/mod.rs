@@ -70,7 +70,7 @@ pub struct Listeners {
     pub tls: Vec<TlsPort>,
     /// For administrators of this host.
     pub admin: Vec<UnixListener>,
-    /// Connections of hosts without a server, from the port for other nodes.
+    /// Connections of agents, from the port for other nodes.
     pub agents: Option<mpsc::Receiver<AgentConnection>>,
 }
 
@@ -99,7 +99,7 @@ enum Backend {
         /// Set as soon as the node is in a cluster.
         context: SetOnce<Context>,
     },
-    /// A host without a server.
+    /// An agent.
     Agent(AgentNode),
 }
 
@@ -135,7 +135,7 @@ pub async fn serve(
     tokio::join!(run(listeners, server.clone(), member, shutdown.clone()), background);
 }
 
-/// Serves the clients of a host without a server in the same way.
+/// Serves the clients of an agent in the same way.
 pub async fn serve_agent(listeners: Listeners, parts: AgentParts, shutdown: CancellationToken) {
     // Nothing is sent, because this host does not become a member while it runs.
     let (_silent, member) = oneshot::channel();
@@ -239,7 +239,7 @@ impl Server {
         assert!(came.is_ok(), "a node becomes a member once");
     }
 
-    /// Reserves a place for a new connection. If there is none, the connection is closed at once, as in Consul: reading the request only to
+    /// Reserves a slot for a new connection. If there is none, the connection is closed at once, as in Consul: reading the request only to
     /// refuse it would not protect the node.
     fn admit(&self, admission: &Arc<Admission>, stream: &TcpStream, client: SocketAddr) -> Option<ConnectionSlot> {
         let entered =
@@ -379,7 +379,7 @@ async fn greet(
     activity.served_by(serving.abort_handle());
 }
 
-/// Serves a connection from the network until it ends, and then frees its place.
+/// Serves a connection from the network until it ends, and then frees its slot.
 async fn serve_remote(
     server: Arc<Server>,
     stream: std::net::TcpStream,

@@ -47,7 +47,7 @@ pub(super) async fn accept(
     }
 }
 
-/// Serves one connection until it ends, and then frees its place.
+/// Serves one connection until it ends, and then frees its slot.
 async fn serve(port: Port, server: Arc<Server>, stream: TcpStream, client: SocketAddr, place: ConnectionSlot) {
     let patience = server.host().limits.now().header_timeout;
     let stream = tokio::select! {

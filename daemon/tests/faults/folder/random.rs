@@ -1,4 +1,4 @@
-//! For random folders and states, `apply` changes exactly what its plan shows.
+//! For random directories and states, `apply` changes exactly what its plan shows.
 
 use super::{ended, write};
 use crate::support::{Cluster, Node, ask, konsulctl};

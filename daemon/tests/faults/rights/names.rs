@@ -70,7 +70,7 @@ fn a_client_sees_no_difference_between_hidden_and_missing_names() {
     let failed = seen("PUT /v1/txn", r#"[{"KV":{"Verb":"get","Key":"x"}},{"KV":{"Verb":"get","Key":"app/none"}}]"#);
     assert!(failed.0 == 409 && failed.2.contains("\"OpIndex\":1"), "{failed:?}");
 
-    // The answers are those of Consul, because its clients treat others as errors.
+    // The responses are those of Consul, because its clients treat others as errors.
     for path in ["role/0a000000-0000-4000-8000-000000000009", "role/name/none", "binding-rule/x", "auth-method/none"] {
         assert_eq!(ask(node, root, &format!("GET /v1/acl/{path}"), "").status, 404, "{path}");
     }
@@ -111,7 +111,7 @@ fn a_path_with_an_odd_name_stops_no_member() {
         let Some((before, rest)) = route.template().split_once('{') else { continue };
         let after = rest.split_once('}').unwrap().1;
         for name in ["", "%00", "%FF", &too_long] {
-            // The status does not matter here. Without an answer, `ask` fails.
+            // The status does not matter here. Without a response, `ask` fails.
             ask(node, root, &format!("{} {before}{name}{after}", route.method.name()), "{}");
         }
     }

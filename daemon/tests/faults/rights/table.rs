@@ -4,7 +4,7 @@ use super::{Guarded, ask};
 use crate::support::Cluster;
 use serde_json::json;
 
-/// A request with its body, the expected status, and text that the answer equals (`=`), contains, or does not contain (`!`).
+/// A request with its body, the expected status, and text that the response equals (`=`), contains, or does not contain (`!`).
 type ExpectedStatus = (&'static str, &'static str, u16, &'static str);
 /// The number, the rules of each policy, and the requests.
 type Row = (u32, &'static [&'static str], &'static [ExpectedStatus]);
@@ -219,7 +219,7 @@ const OTHERS: &[Row] = &[
     (53, &["ev deploy write"], &[("PUT event/fire/deploy", "", 200, ""), ("PUT event/fire/x", "", 403, "")]),
 ];
 
-/// Requests for a cluster in which listing keys needs a separate right.
+/// Requests for a cluster in which listing keys needs a separate permission.
 const LISTS: &[Row] = &[
     (
         21,

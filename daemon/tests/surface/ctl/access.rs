@@ -27,7 +27,7 @@ pub(super) fn control(ctl: &Ctl, node: SocketAddr, as_administrator: &str) {
     assert_eq!(ctl.done(node, "acl can key:write app/color"), "yes\n");
     let who = ctl.done(node, "acl who key:write app/color");
     assert!(who.contains(accessor) && !who.contains("00000000-0000-0000-0000-000000000002"), "{who}");
-    // Even for an administrator of the host, the answer is about the token in the request.
+    // Even for an administrator of the host, the response is about the token in the request.
     let root = ctl.token.replace(made["SecretID"].as_str().unwrap().to_owned());
     assert_eq!(ctl.done(node, &format!("acl can key:write app/color {as_administrator}")), "yes\n");
     ctl.failed(node, &format!("acl can key:write payroll {as_administrator}"));
@@ -41,7 +41,7 @@ pub(super) fn control(ctl: &Ctl, node: SocketAddr, as_administrator: &str) {
     ctl.done(node, "acl disable");
 }
 
-/// Tests a folder with a key, a policy and a role, which the follower checks.
+/// Tests a directory with a key, a policy and a role, which the follower checks.
 fn folder(ctl: &Ctl, node: SocketAddr) {
     for (name, content) in [("kv/new", "1"), ("acl/policies/new.hcl", ""), ("acl/roles/new.json", r#"{"Name":"new"}"#)]
     {

@@ -1,9 +1,9 @@
-//! The newest answer to each read that may be stale. A host without a server returns it while no server answers, and instead of the older
-//! answer of a server that is behind.
+//! The newest response to each read that may be stale. An agent returns it while no server answers, and instead of the older response
+//! of a server that is behind.
 //!
 //! If clients repeat a read, the host follows it: one blocking query at a time receives each new answer, and clients get the last one without
-//! a request to a server. Each further query needs two reads of the last answer. So an answer that changes more often than clients read it is
-//! not followed.
+//! a request to a server. Each further query needs two reads of the last response. So a response that changes more often than clients read it
+//! is not refreshed.
 
 use crate::http::protocol::body::{self, Body};
 use crate::http::protocol::headers::{self, name, value};
@@ -23,20 +23,20 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-/// A longer answer is not kept.
+/// A longer response is not cached.
 pub(crate) const ANSWER_BYTES_MAX: usize = 4 << 20;
-/// An answer is removed if no client has asked for it for this time.
+/// A response is removed if no client has asked for it for this time.
 const UNUSED_MAX: Duration = Duration::from_secs(600);
-/// How often unused answers are removed.
+/// How often unused responses are removed.
 const INTERVAL: Duration = Duration::from_secs(60);
-/// A read is followed if a client repeats it within this time and the answer is unchanged.
+/// A read is refreshed if a client repeats it within this time and the response is unchanged.
 const REPEATED_WITHIN: Duration = Duration::from_secs(10);
-/// The most reads that are followed at the same time. Each one needs a connection, and a server accepts 16,384 from all hosts together.
+/// The most reads that are refreshed at the same time. Each one needs a connection, and a server accepts 16,384 from all hosts together.
 const FOLLOWED_MAX: usize = 32;
-/// A longer answer is not followed, because each change would send all of it again.
+/// A longer response is not refreshed, because each change would send all of it again.
 const FOLLOWED_BYTES_MAX: usize = 64 << 10;
 
-/// The last answer to each read. Cheap to clone.
+/// The last response to each read. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct KeptAnswers(Arc<Mutex<Answers>>);
 
@@ -49,21 +49,21 @@ struct Kept {
     freshness: Freshness,
     /// How often clients have read it. While a query keeps it current, this is counted from the beginning of the query.
     reads: u64,
-    /// Open as long as a query keeps this answer current. If it is dropped, the query ends.
+    /// Open as long as a query keeps this response current. If it is dropped, the query ends.
     follower: Option<oneshot::Sender<Infallible>>,
 }
 
-/// A kept answer for a client.
+/// A cached response for a client.
 pub(crate) struct Aged {
     answer: Response<Bytes>,
-    /// For how long the leader may have had another answer.
+    /// For how long the leader may have had another response.
     pub(crate) age: Duration,
     /// Whether this host knows of a leader.
     known_leader: bool,
 }
 
 impl Aged {
-    /// Returns the answer with the headers that report its age.
+    /// Returns the response with the headers that report its age.
     pub(crate) fn into_response(self) -> Response<Body> {
         let mut response = self.answer.map(Body::Whole);
         let meta = response.headers_mut();
@@ -77,13 +77,13 @@ impl Aged {
     }
 }
 
-/// The query that keeps an answer current.
+/// The query that keeps a response current.
 pub(crate) struct Follower {
     kept: KeptAnswers,
     read: Digest,
     /// The index after which the query waits.
     pub(crate) seen: NonZeroU64,
-    /// Closed when the answer is removed.
+    /// Closed when the response is removed.
     pub(crate) removed: oneshot::Receiver<Infallible>,
 }
 
@@ -96,7 +96,8 @@ impl Kept {
         now.saturating_duration_since(self.freshness.received)
     }
 
-    /// Returns whether the client may still have the answer. `revoked`: the index of the newest change that took rights from clients.
+    /// Returns whether the client may still have the response. `revoked`: the index of the newest change that took permissions from
+    /// clients.
     fn holds(&self, revoked: Index, now: Instant) -> bool {
         self.validity.holds(revoked, self.since_received(now))
     }
@@ -105,15 +106,15 @@ impl Kept {
         self.answer.headers().get(name::INDEX) == answer.headers().get(name::INDEX)
     }
 
-    /// Returns whether this answer has a change that the one of a server lacks.
+    /// Returns whether this response has a change that the one of a server lacks.
     fn is_newer_than(&self, answer: &Response<Body>, now: Instant) -> bool {
         has_data(answer) && !self.has_index_of(answer) && freshness(answer, now).is_behind(&self.freshness)
     }
 
-    /// Returns the index after which a query waits for the next answer, or `None` if the answer cannot be followed.
+    /// Returns the index after which a query waits for the next response, or `None` if the response cannot be refreshed.
     fn index(&self) -> Option<NonZeroU64> {
         let headers = self.answer.headers();
-        // If the client gains a right, the answer changes, but no query reports that.
+        // If the client gains a permission, the response changes, but no query reports that.
         let is_whole = !headers.contains_key(name::SHORTENED);
         let index = headers.get(name::INDEX)?.to_str().ok()?.parse().ok();
         let is_found = self.answer.status() == StatusCode::OK;
@@ -122,7 +123,7 @@ impl Kept {
 }
 
 impl KeptAnswers {
-    /// Compares the answer of a server with the kept one. Keeps and returns the newer of them. `revoked`: as for [`KeptAnswers::find`].
+    /// Compares the response of a server with the cached one. Keeps and returns the newer of them. `revoked`: as for [`KeptAnswers::find`].
     pub(crate) fn newest(
         &self,
         read: Digest,
@@ -160,7 +161,7 @@ impl KeptAnswers {
         answer
     }
 
-    /// Begins to follow this read if clients repeat it. Returns the query that the caller has to send.
+    /// Begins to refresh this read if clients repeat it. Returns the query that the caller has to send.
     pub(crate) fn follow(&self, read: Digest, now: Instant) -> Option<Follower> {
         let mut answers = lock(&self.0);
         let followed = answers.count(Kept::is_followed);
@@ -175,8 +176,8 @@ impl KeptAnswers {
         Some(Follower { kept: self.clone(), read, seen, removed })
     }
 
-    /// Returns the answer to this read if it is followed. `revoked`: as for [`KeptAnswers::find`]. `silence`: the time since a server with a
-    /// leader last answered.
+    /// Returns the response to this read if it is refreshed. `revoked`: as for [`KeptAnswers::find`]. `silence`: the time since a server
+    /// with a leader last answered.
     pub(crate) fn current(
         &self,
         read: &Digest,
@@ -191,15 +192,15 @@ impl KeptAnswers {
         Some(Aged { answer: kept.answer.clone(), age: freshness.age(now), known_leader: freshness.has_leader })
     }
 
-    /// Returns the last answer to this read. Removes it if the client may have lost the right to it. `revoked`: the index of the newest
-    /// change that took rights from clients.
+    /// Returns the last response to this read. Removes it if the client may have lost the permission for it. `revoked`: the index of the
+    /// newest change that took permissions from clients.
     pub(crate) fn find(&self, read: &Digest, revoked: Index, now: Instant) -> Option<Aged> {
         let mut answers = lock(&self.0);
         let kept = answers.find(read, now, |kept| kept.holds(revoked, now))?;
         Some(Aged { answer: kept.answer.clone(), age: kept.freshness.age(now), known_leader: false })
     }
 
-    /// Removes unused answers from time to time, except while this host is cut off.
+    /// Removes unused responses from time to time, except while this host is cut off.
     pub(crate) async fn clean(self, upstream: Upstream) {
         loop {
             sleep(INTERVAL).await;
@@ -211,7 +212,7 @@ impl KeptAnswers {
 }
 
 impl Follower {
-    /// Replaces the answer. Returns the query for the next one, if clients have repeated the read in the meantime.
+    /// Replaces the response. Returns the query for the next one, if clients have repeated the read in the meantime.
     pub(crate) fn learn(self, answer: &Response<Body>, now: Instant) -> Option<Follower> {
         let mut answers = lock(&self.kept.0);
         let kept = answers.find(&self.read, now, |_| true).filter(|kept| !kept.is_newer_than(answer, now))?;
@@ -222,7 +223,7 @@ impl Follower {
     }
 }
 
-/// Returns whether a server has read its state for this answer. That a key is absent counts, too.
+/// Returns whether a server has read its state for this response. That a key is absent counts, too.
 fn has_data(answer: &Response<Body>) -> bool {
     matches!(answer.status(), StatusCode::OK | StatusCode::NOT_FOUND)
 }
@@ -237,7 +238,7 @@ fn freshness(answer: &Response<Body>, received: Instant) -> Freshness {
     }
 }
 
-/// Replaces the previous answer. Removes it if the new one cannot be kept, or if the client has lost the right to it.
+/// Replaces the previous response. Removes it if the new one cannot be cached, or if the client has lost the permission for it.
 fn replace(answers: &mut Answers, read: Digest, answer: &Response<Body>, reads: u64, now: Instant) {
     if !has_data(answer) && answer.status() != StatusCode::FORBIDDEN {
         return;

@@ -1,4 +1,4 @@
-//! Tests of the kept answers, with answers of servers that the tests make up.
+//! Tests of the cached responses, with answers of servers that the tests make up.
 
 use super::*;
 use rand::rngs::SmallRng;
@@ -13,7 +13,7 @@ fn answer(status: StatusCode, body: &Bytes) -> Response<Body> {
     answer
 }
 
-/// Returns an answer with this index, which is also its text.
+/// Returns a response with this index, which is also its text.
 fn indexed(index: u64) -> Response<Body> {
     let mut answer = answer(StatusCode::OK, &Bytes::from(index.to_string()));
     headers::index(answer.headers_mut(), Index::new(index));
@@ -21,14 +21,14 @@ fn indexed(index: u64) -> Response<Body> {
     answer
 }
 
-/// Returns the same answer from a server that has not heard a leader for this time.
+/// Returns the same response from a server that has not heard a leader for this time.
 fn without_leader(mut answer: Response<Body>, lag: Duration) -> Response<Body> {
     let contact = Contact::aged(false, lag);
     headers::contact_meta(answer.headers_mut(), contact);
     answer
 }
 
-/// Passes on the answer of a server, and returns what the client gets.
+/// Passes on the response of a server, and returns what the client gets.
 fn learn(kept: &KeptAnswers, read: Digest, answer: &Response<Body>, now: Instant) -> Response<Body> {
     let mut copy = body::copy(answer).unwrap().map(Body::Whole);
     copy.extensions_mut().clone_from(answer.extensions());
@@ -43,12 +43,12 @@ fn read(number: u8) -> Digest {
     [number; 32]
 }
 
-/// Returns the text of the answer that is kept current.
+/// Returns the text of the response that is kept current.
 fn current(kept: &KeptAnswers, now: Instant) -> Option<Bytes> {
     kept.current(&read(1), Index::ZERO, None, now).map(|aged| aged.answer.into_body())
 }
 
-/// Lets a client read the answer with this index from a server. Returns the query that has to follow it.
+/// Lets a client read the response with this index from a server. Returns the query that has to refresh it.
 fn forwarded(kept: &KeptAnswers, index: u64, now: Instant) -> Option<Follower> {
     assert_eq!(current(kept, now), None);
     learn(kept, read(1), &indexed(index), now);
@@ -161,7 +161,7 @@ fn following_ends_if_clients_do_not_repeat_the_read() {
     assert!(follower.learn(&indexed(8), now).is_none());
     let last = kept.find(&read(1), Index::ZERO, now).unwrap().answer;
     assert_eq!(last.body(), "8", "an outage needs the newest answer");
-    // The first client that reads this answer does not repeat a read.
+    // The first client that reads this response does not repeat a read.
     assert!(forwarded(&kept, 8, now).is_none());
     assert!(forwarded(&kept, 8, now).is_some());
 }

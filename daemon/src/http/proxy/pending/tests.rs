@@ -163,7 +163,7 @@ async fn one_client_does_not_take_the_places_of_the_others() {
         (0..COUNT_MAX / 2).map(change).collect()
     };
     pending.add(filled("a", false)).await.unwrap();
-    // Tokens that this host does not know share the places of one client.
+    // Tokens that this host does not know share the quota of one client.
     for (client, is_judged, has_place) in [("b", false, false), ("b", true, true)] {
         let added = pending.add(vec![PendingChange { is_judged, ..read(&format!("{client}/web")) }]).await;
         assert_eq!(added.is_ok(), has_place, "{client} {is_judged}");

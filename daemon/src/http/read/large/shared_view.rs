@@ -1,4 +1,4 @@
-//! One moment of the state, from which the same response is written for one or more clients.
+//! One view of the state, from which the same response is written for one or more clients.
 
 use super::document::{Document, DocumentPosition};
 use bytes::Bytes;
@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// The number of pieces that are kept for other readers of the same moment. Clients that are woken together read at about the same speed.
+/// The number of pieces that are kept for other readers of the same view. Clients that are woken together read at about the same speed.
 const PIECES_KEPT: usize = 4;
-/// How long a query rests, as a multiple of the time that its responses take. So a large list that changes all the time
+/// How long a query is throttled, as a multiple of the time that its responses take. So a large list that changes all the time
 /// uses a fifth of one thread, regardless of the number of waiting clients.
 const REST: u32 = 4;
-/// The longest rest.
+/// The longest throttling delay.
 const REST_MAX: Duration = Duration::from_secs(60);
 
 /// A view, and the document that is written from it.
@@ -34,7 +34,7 @@ struct Piece {
     next: DocumentPosition,
 }
 
-/// The cost of the responses to one query, which determines how long the query rests.
+/// The cost of the responses to one query, which determines how long the query is throttled.
 #[derive(Debug)]
 pub(crate) struct Cost {
     base: Instant,
@@ -76,13 +76,13 @@ impl fmt::Debug for SharedView {
 }
 
 impl SharedView {
-    /// Creates a moment. The time that is spent on writing the document is added to `cost`.
+    /// Creates a shared view. The time that is spent on writing the document is added to `cost`.
     pub(crate) fn new(view: View, document: Document, cost: Arc<Cost>) -> SharedView {
         SharedView { view: Mutex::new(view), document, opened: Instant::now(), recent: Mutex::default(), cost }
     }
 
-    /// Returns whether elements may be missing because the client lacks rights. This follows from the rights alone, because sending begins
-    /// before everything is read.
+    /// Returns whether elements may be missing because the client lacks permissions. This follows from the permissions alone, because
+    /// sending begins before everything is read.
     pub(crate) fn may_be_shortened(&self) -> bool {
         !self.document.is_whole()
     }

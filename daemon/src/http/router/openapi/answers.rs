@@ -1,7 +1,7 @@
-//! Describes the answers of routes, by the examples in the page of the API.
+//! Describes the responses of routes, by the examples in the page of the API.
 //!
-//! A block of the page has commands, each followed by its answer. The members of an answer and their types are those of the example. A
-//! comment describes the first member of its line. An empty list is one of texts.
+//! A block of the page has commands, each followed by its response. The fields of a response and their types are those of the example. A
+//! comment describes the first field of its line. An empty list is one of texts.
 
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -11,9 +11,9 @@ pub(super) const PAGE: &str = include_str!("../../../../docs/api.md");
 
 /// The start of a comment. No example has it in a value.
 const COMMENT: &str = "  // ";
-/// Begins the comment of a member that can be `null` or missing.
+/// Begins the comment of a field that can be `null` or missing.
 const OPTIONAL: &str = "optional";
-/// Begins the comment of an object whose members have other names in other answers. The object can be `null` or missing.
+/// Begins the comment of an object whose fields have other names in other responses. The object can be `null` or missing.
 const ANY_NAME: &str = "any name";
 
 /// Returns the sections about routes by their headings, such as `GET /v1/kv/{key}`.
@@ -21,14 +21,14 @@ pub(super) fn sections() -> BTreeMap<&'static str, &'static str> {
     PAGE.split("\n### ").skip(1).filter_map(|section| section.split_once('\n')).collect()
 }
 
-/// Returns OpenAPI's `content` of the answers in a section.
+/// Returns OpenAPI's `content` of the responses in a section.
 pub(super) fn content(section: &str) -> Map<String, Value> {
     let block = section.split_once("```console\n$ ").and_then(|(_, block)| block.split_once("\n```"));
     let block = block.map_or(String::new(), |(block, _)| block.replace("\\\n", ""));
     let mut schemas: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
     for example in block.split("\n$ ") {
         let (command, answer) = example.split_once('\n').unwrap_or((example, ""));
-        // A comment in the first line describes the whole answer.
+        // A comment in the first line describes the whole response.
         let comment = answer.lines().next().and_then(|line| line.strip_prefix('{')?.strip_prefix(COMMENT));
         let (media_type, schema) = match parsed(answer) {
             Some(answer) => ("application/json", schema(&answer, comment.unwrap_or_default())),
@@ -50,7 +50,7 @@ pub(super) fn content(section: &str) -> Map<String, Value> {
     content.collect()
 }
 
-/// Reads an answer in JSON. Comments become a part of the names that they describe.
+/// Reads a response in JSON. Comments become a part of the names that they describe.
 fn parsed(answer: &str) -> Option<Value> {
     let lines = answer.lines().map(|line| {
         let Some((json, comment)) = line.split_once(COMMENT) else { return line.to_owned() };
@@ -60,7 +60,7 @@ fn parsed(answer: &str) -> Option<Value> {
     serde_json::from_str(&lines.collect::<String>()).ok()
 }
 
-/// Splits the name of a member as [`parsed`] returns it.
+/// Splits the name of a field as [`parsed`] returns it.
 fn name_and_comment(name: &str) -> (&str, &str) {
     name.split_once(COMMENT).unwrap_or((name, ""))
 }

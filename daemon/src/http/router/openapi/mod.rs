@@ -64,7 +64,7 @@ fn operation(route: &Route, section: Option<&&str>) -> Value {
     operation
 }
 
-/// Returns the right that a client needs, in the words of the documents.
+/// Returns the permission that a client needs, in the words of the documents.
 fn right(acl: Acl) -> String {
     match acl {
         Acl::Nothing => "none".to_owned(),

@@ -6,7 +6,7 @@ use crate::http::protocol::error::ApiError;
 use konsul_api::acl::{Link, NodeIdentity, ServiceIdentity};
 use konsul_api::time::parse_rfc3339;
 
-/// The members of a token, a policy or a role.
+/// The fields of a token, a policy or a role.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Body {
     /// `AccessorID` of a token, `ID` of a policy or role.
@@ -151,7 +151,7 @@ impl Body {
     }
 }
 
-/// Members that every response has. Clients send back what they have read.
+/// Fields that every response has. Clients send back what they have read.
 fn in_responses(list: &mut Members<'_>) {
     list.ignored::<()>(&["Hash", "CreateIndex", "ModifyIndex"]);
     list.scope();

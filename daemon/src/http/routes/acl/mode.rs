@@ -1,4 +1,4 @@
-//! The access control mode, the recorded refusals, and the rights of a token.
+//! The access control mode, the recorded refusals, and the permissions of a token.
 
 use super::{BODY, current};
 use crate::acl::shown_mode;
@@ -144,20 +144,21 @@ pub(super) async fn refusals(context: &Context, request: &ApiRequest<'_>) -> Api
     Ok(response)
 }
 
-/// Parses a right such as `key` and `read`.
+/// Parses a permission such as `key` and `read`.
 pub(super) fn right(resource: &str, access: &str) -> Result<(Resource, Level), ApiError> {
     let unknown = |what: &str, word: &str| ApiError::bad_request(format!("{what} {word:?} is unknown"));
     let kind = Resource::of_word(resource).ok_or_else(|| unknown("Resource", resource))?;
     Ok((kind, Level::of_word(access).ok_or_else(|| unknown("Access", access))?))
 }
 
-/// Reports which of the listed rights a token has. Consul's web interface calls this.
+/// Reports which of the listed permissions a token has. Consul's web interface calls this.
 pub(super) async fn authorize(context: &Context, request: &ApiRequest<'_>, body: Upload) -> ApiResult {
     let view = known(context).await?;
     if view.acl_mode()? == AclMode::Off {
         return Err(ApiError::AclsDisabled);
     }
-    // If the request has a token, its rights are checked, even for an administrator on a host who asks about the rights of another client.
+    // If the request has a token, its permissions are checked, even for an administrator on a host who asks about the permissions of
+    // another client.
     let shown =
         rights::token(&request.query, request.headers).map(|token| Caller::of(Principal::Bearer(rights::hash(token))));
     let guard = context.cluster.access.guard(shown.unwrap_or(request.asker), &view)?;

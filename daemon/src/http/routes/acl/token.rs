@@ -61,7 +61,7 @@ pub(super) fn shown(view: &View, row: &AclToken<'_>) -> Result<Token, ApiError> 
     Ok(Token { hash: hash(&token), ..token })
 }
 
-/// The token that applies to clients without a token, even before any rights were granted to it.
+/// The token that applies to clients without a token, even before any permissions were granted to it.
 pub(super) fn anonymous() -> AclToken<'static> {
     AclToken {
         accessor: ANONYMOUS,
@@ -287,7 +287,7 @@ pub(super) async fn update(context: &Context, request: &ApiRequest<'_>, body: Up
     Ok(secret(request, &revealed(context, token, accessor, &before.sealed)))
 }
 
-/// Creates another token with the same rights and the same expiry.
+/// Creates another token with the same permissions and the same expiry.
 async fn clone(context: &Context, request: &ApiRequest<'_>, accessor: &[u8], body: &[u8]) -> ApiResult {
     let found = find(&current(context).await?, id_in_path(accessor)?)?;
     let (token, before) = found.ok_or(ApiError::UnknownToken)?;
@@ -355,7 +355,7 @@ pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiRe
     Ok(request.json(b"true".to_vec()))
 }
 
-/// Lists the tokens that grant a given right, for questions such as "which tokens can read this key?".
+/// Lists the tokens that grant a given permission, for questions such as "which tokens can read this key?".
 pub(super) async fn who(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let view = current(context).await?;
     let right = request.query.text("right");

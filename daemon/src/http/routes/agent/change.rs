@@ -8,7 +8,7 @@ use crate::http::protocol::headers::nothing;
 use crate::http::protocol::upload::{self, Limit, Upload};
 use crate::http::servers::{AgentContext, HostChange, Sought};
 
-/// A definition becomes at most one row of the catalog, and JSON takes more room than the row.
+/// A definition becomes at most one row of the catalog, and JSON takes more space than the row.
 const DEFINITION: Limit = Limit { bytes_max: 512 << 10, advice: "Use shorter texts, or several registrations." };
 
 /// Reads the changes that a request describes.
@@ -16,7 +16,7 @@ pub(crate) async fn read(request: &ApiRequest<'_>, body: Upload) -> Result<Vec<C
     Change::requested(request.uri, &upload::read(body, DEFINITION).await?)
 }
 
-/// Makes the changes if the client has the right to all of them.
+/// Makes the changes if the client has the permission for all of them.
 pub(crate) async fn make(context: AgentContext<'_>, request: &ApiRequest<'_>, changes: &[Change]) -> ApiResult {
     let wanted: Vec<HostChange<'_>> = changes.iter().map(HostChange::Requested).collect();
     context.servers.allow(request, &wanted).await?;

@@ -151,7 +151,7 @@ async fn by_id(
     fields: &'static [Field],
     elements: impl FnOnce(&OwnRows, &Guard) -> Result<Elements, ChecksError> + Send + 'static,
 ) -> ApiResult {
-    // Read before the rights: access control that is switched on together with new data must not miss any of it.
+    // Read before the permissions: access control that is switched on together with new data must not miss any of it.
     let own = context.agent.own().await?;
     let guard = context.servers.rights(request).await?;
     let filter = Filter::of(request, fields)?;

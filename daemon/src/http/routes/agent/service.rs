@@ -100,7 +100,7 @@ pub(super) async fn one(context: AgentContext<'_>, request: &ApiRequest<'_>) -> 
 
 pub(super) async fn maintain(context: AgentContext<'_>, request: &ApiRequest<'_>) -> ApiResult {
     let id = request.name_in_path("Missing service ID")?;
-    // This needs the same right as to remove the service.
+    // This needs the same permission as to remove the service.
     let removal = Change::DeregisterService(id.clone());
     context.servers.allow(request, &[HostChange::Requested(&removal)]).await?;
     let reason = request.query.text("reason");

@@ -1,4 +1,4 @@
-//! `/v1/internal/agent/*`: requests of a host without a server, which runs the services and checks of that host itself. The connection
+//! `/v1/internal/agent/*`: requests of an agent, which runs the services and checks of that host itself. The connection
 //! determines the host, so no request names it.
 
 mod rows;

@@ -1,4 +1,4 @@
-//! The rows of the catalog about a host without a server. It keeps a copy of them, and writes them through any member.
+//! The rows of the catalog about an agent. It keeps a copy of them, and writes them through any member.
 
 use crate::acl::{Caller, Missing, Principal};
 use crate::checks::{rows_hash, subscribe};
@@ -38,7 +38,7 @@ const DECIDED_WITHIN: Duration = Duration::from_secs(8);
 /// A registration contains one service and its checks.
 const WRITE: Limit = Limit { bytes_max: 1 << 20, advice: "Use shorter texts, or several registrations." };
 
-/// The role that limits the services of hosts without a server.
+/// The role that limits the services of agents.
 const ROLE: &str = "konsul-agents";
 
 /// The rows of a host, and the hash by which it recognizes them.
@@ -116,8 +116,8 @@ async fn changed_rows(context: &Context, request: &ApiRequest<'_>, process: Agen
     }
 }
 
-/// Returns when the host needs an answer although its rows have not changed: because it has to know other contacts, because it does not show
-/// that it is alive, or because this server stops.
+/// Returns when the host needs a response although its rows have not changed: because it has to know other contacts, because it does not
+/// show that it is alive, or because this server stops.
 async fn until_due(context: &Context, request: &ApiRequest<'_>, process: AgentProcess) -> Result<(), ApiError> {
     let (consensus, began) = (&context.cluster.consensus, Instant::now());
     let contacts = request.query.uint("contacts")?;
@@ -181,7 +181,7 @@ pub(super) async fn write(context: &Context, request: &ApiRequest<'_>, body: Upl
     Ok(response)
 }
 
-/// Refuses a service that hosts with an agent may not have. Their own key proves no right to it, so without the role they may have any
+/// Refuses a service that agents may not have. Their own key proves no permission for it, so without the role they may have any
 /// service.
 fn check_role(view: &View, datacenter: &str, service: &str) -> Result<(), ApiError> {
     if view.acl_mode()? != AclMode::On {
@@ -249,7 +249,7 @@ fn with_rows(context: &Context, request: &ApiRequest<'_>, found: HashedRows) -> 
     Ok(response)
 }
 
-/// Adds what the host has to know: the hash of its rows, the key of the cluster's authority, the members, and whether clients lost rights.
+/// Adds what the host has to know: the hash of its rows, the key of the cluster's CA, the members, and whether clients lost permissions.
 fn answer(context: &Context, hash: &str, mut response: Response<Body>) -> ApiResult {
     let contacts = context.contacts.get(|| contacts_of(context))?;
     let headers = response.headers_mut();
@@ -277,7 +277,7 @@ fn contacts_of(context: &Context) -> Result<Contacts, ApiError> {
     let view = context.cluster.consensus.state().view()?;
     let revoked = view.rights_taken()?;
     let of_dns = context.cluster.access.guard(Caller::of(Principal::Dns), &view)?.agent_rights();
-    let digest = rows_hash(&serde_json::to_vec(&of_dns).expect("rights are JSON"));
+    let digest = rows_hash(&serde_json::to_vec(&of_dns).expect("permissions are JSON"));
     let dns_rights = u64::from_le_bytes(std::array::from_fn(|at| digest[at]));
     Ok(Contacts {
         pin: text_value(&hex(&pin)),

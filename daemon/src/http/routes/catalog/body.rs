@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Sorted by name, so that the same data results in the same row regardless of its order in the request.
 type Named<T> = BTreeMap<String, T>;
 
-/// The types of checks, each with the members that its definition has. The first match applies, as in Consul.
+/// The types of checks, each with the fields that its definition has. The first match applies, as in Consul.
 const KINDS: [(&str, &[&str]); 9] = [
     ("grpc", &["GRPC", "Interval"]),
     ("http", &["HTTP", "Interval"]),
@@ -87,7 +87,7 @@ impl Object<'_> for NodeBody {
 }
 
 impl NodeBody {
-    /// The members that the body of a registration has as well.
+    /// The fields that the body of a registration has as well.
     pub(crate) fn shared_members(&mut self, list: &mut Members<'_>) {
         list.member("Node", &mut self.name, "The name of the host.");
         list.member("ID", &mut self.id, "A UUID. A host with a new name and the id of a known host has been renamed.");
@@ -148,7 +148,7 @@ impl Object<'_> for ServiceBody {
         list.member("ModifyIndex", &mut self.modify_index, "The index that `cas` and `delete-cas` compare with.");
         list.ignored::<u64>(&["CreateIndex"]);
         list.ignored::<String>(&["ContentHash"]);
-        // There is no service mesh. Every client sends these members, mostly empty.
+        // There is no service mesh. Every client sends these fields, mostly empty.
         list.ignored::<()>(&["Proxy", "Connect"]);
         list.unsupported(&[
             "Kind",
@@ -276,7 +276,7 @@ impl JsonType<'_> for CheckStatus {
     }
 }
 
-/// Returns the definition of a check as clients read it: JSON without empty members. The catalog only stores it; no node runs the check.
+/// Returns the definition of a check as clients read it: JSON without empty fields. The catalog only stores it; no node runs the check.
 fn definition(value: Value<'_>, place: Place) -> Result<String, Wrong> {
     let Definition(parts) = Definition::read(value, place)?;
     let given = DEFINITION.iter().zip(parts).filter(|(_, json)| !json.is_empty());
@@ -284,7 +284,7 @@ fn definition(value: Value<'_>, place: Place) -> Result<String, Wrong> {
     Ok(if members.is_empty() { String::new() } else { format!("{{{}}}", members.join(",")) })
 }
 
-/// The JSON of each member in `DEFINITION`; empty: the member is absent or has its zero value.
+/// The JSON of each field in `DEFINITION`; empty: the field is absent or has its zero value.
 #[derive(Debug, Default)]
 struct Definition([String; DEFINITION.len()]);
 
@@ -298,10 +298,10 @@ impl Object<'_> for Definition {
     }
 }
 
-/// Passes a member of a check definition to the list, and writes its value as JSON.
+/// Passes a field of a check definition to the list, and writes its value as JSON.
 type Part = fn(&mut Members<'_>, &'static str, &mut String);
 
-/// The members of a check definition, in Consul's order.
+/// The fields of a check definition, in Consul's order.
 const DEFINITION: [(&str, Part); 22] = [
     ("Interval", pause),
     ("OutputMaxSize", part::<u64>),

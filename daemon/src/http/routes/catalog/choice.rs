@@ -26,7 +26,7 @@ pub(crate) struct Choice {
     pub(crate) near: Option<Near>,
 }
 
-/// Returns the place of the client, from which distances are measured.
+/// Returns the location of the client, from which distances are measured.
 pub(crate) fn vantage(request: &ApiRequest<'_>) -> Vantage {
     Vantage { host: request.node_name.into(), client: request.client.address() }
 }

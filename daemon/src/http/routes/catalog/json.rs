@@ -1,4 +1,4 @@
-//! Writes hosts, services and checks as Consul does: members in the same order, and `null` in the same places.
+//! Writes hosts, services and checks as Consul does: fields in the same order, and `null` in the same places.
 
 use crate::http::protocol::json::{list, number, string};
 use konsul_state::{Check, Instance, Node, Pairs, Row, Service};
@@ -21,7 +21,7 @@ pub(crate) fn node(out: &mut Vec<u8>, row: &Row<Node<'_>>, datacenter: &str) {
     out.push(b'}');
 }
 
-/// Writes the members of a host up to its metadata, whose name differs between responses.
+/// Writes the fields of a host up to its metadata, whose name differs between responses.
 fn host(out: &mut Vec<u8>, node: &Node<'_>, datacenter: &str) {
     text(out, "\"ID\":", node.id);
     text(out, ",\"Node\":", node.name);
@@ -60,7 +60,7 @@ pub(crate) fn instance(out: &mut Vec<u8>, instance: &Instance<'_>, datacenter: &
     text(out, ",\"ServiceAddress\":", service.address);
     service_addresses(out, ",\"ServiceTaggedAddresses\":", service);
     weights(out, ",\"ServiceWeights\":", service);
-    // Unlike `Meta` of a service, this member is never `null` in Consul.
+    // Unlike `Meta` of a service, this field is never `null` in Consul.
     optional_pairs(out, ",\"ServiceMeta\":", Some(service.meta.as_ref().unwrap_or(&Pairs::new())));
     field(out, ",\"ServicePort\":", service.port.into());
     flag(out, ",\"ServiceEnableTagOverride\":", service.enable_tag_override);
@@ -88,7 +88,7 @@ pub(crate) fn check(out: &mut Vec<u8>, row: &Row<Check<'_>>, no_tags: NoTags) {
     out.push(b'}');
 }
 
-/// Writes a text member. `name` is already JSON, with the punctuation before and after it.
+/// Writes a text field. `name` is already JSON, with the punctuation before and after it.
 fn text(out: &mut Vec<u8>, name: &str, value: &str) {
     out.extend_from_slice(name.as_bytes());
     string(out, value.as_bytes());

@@ -1,4 +1,4 @@
-//! The entry of the client's host in the catalog. The leader registers every member and every host without a server; see
+//! The entry of the client's host in the catalog. The leader registers every member and every agent; see
 //! `leader::members` and `leader::agents`.
 
 use crate::http::context::Context;

@@ -94,7 +94,7 @@ impl ReplacedRows {
 }
 
 impl KeepingTxn<'_> {
-    /// Returns the answer to the operations of the client; `None`: a row has changed since it was read, and nothing was written.
+    /// Returns the response to the operations of the client; `None`: a row has changed since it was read, and nothing was written.
     pub(crate) fn answer(&self, answer: TxnAnswer) -> Option<TxnAnswer> {
         let of_client = |TxnFailure { op, what }| {
             let at = usize::try_from(op).ok()?.checked_sub(self.conditions)?;

@@ -1,4 +1,4 @@
-//! The rights that a client needs to change hosts, services and checks.
+//! The permissions that a client needs to change hosts, services and checks.
 
 use super::member;
 use crate::acl::Guard;
@@ -7,7 +7,7 @@ use crate::http::protocol::error::ApiError;
 use crate::raft::Consistency;
 use konsul_state::{Deregistration, HostRows, Level, Node, Registration, Resource, StateError, View};
 
-/// The services and checks on which rights depend: those of all hosts in a [`View`], or those of one host.
+/// The services and checks on which permissions depend: those of all hosts in a [`View`], or those of one host.
 pub(crate) trait Registered {
     /// Returns the name of the service with this id.
     fn service_name(&self, host: &str, id: &str) -> Result<Option<&str>, ApiError>;
@@ -47,8 +47,8 @@ fn of_node(guard: &Guard, name: &str) -> Result<(), ApiError> {
     Ok(guard.require(Resource::Node, name.as_bytes(), Level::Write)?)
 }
 
-/// Checks the right to register a host with the id of another one. The new host replaces the other, and everything on the other is removed,
-/// so the client needs the right to both names.
+/// Checks the permission to register a host with the id of another one. The new host replaces the other, and everything on the other is
+/// removed, so the client needs the permission to both names.
 pub(crate) fn of_identity(guard: &Guard, view: &View, node: &Node<'_>) -> Result<(), ApiError> {
     if has_identity(view, node)? {
         return Ok(());
@@ -88,7 +88,7 @@ pub(crate) async fn new_identities<'n>(
     Ok(nodes.iter().filter_map(|node| judge(node).err().map(|error| (*node, error))).collect())
 }
 
-/// Checks the right to write a service under this name, and under the name that it had before.
+/// Checks the permission to write a service under this name, and under the name that it had before.
 pub(crate) fn of_service(
     guard: &Guard,
     rows: &impl Registered,
@@ -103,7 +103,7 @@ pub(crate) fn of_service(
     Ok(())
 }
 
-/// Checks the right to the service with this id, or to the host if the id is empty.
+/// Checks the permission for the service with this id, or to the host if the id is empty.
 fn of_owner(guard: &Guard, rows: &impl Registered, node: &str, service_id: &str) -> Result<(), ApiError> {
     if service_id.is_empty() {
         return of_node(guard, node);
@@ -117,7 +117,7 @@ fn of_owner(guard: &Guard, rows: &impl Registered, node: &str, service_id: &str)
     }
 }
 
-/// Checks the right to change the check with this id, if it exists.
+/// Checks the permission to change the check with this id, if it exists.
 pub(crate) fn of_known_check(guard: &Guard, rows: &impl Registered, node: &str, id: &str) -> Result<(), ApiError> {
     match rows.service_of_check(node, id)? {
         Some(service_id) => of_owner(guard, rows, node, service_id),
@@ -125,7 +125,7 @@ pub(crate) fn of_known_check(guard: &Guard, rows: &impl Registered, node: &str, 
     }
 }
 
-/// Checks the right to write a check, which may have belonged to another service before.
+/// Checks the permission to write a check, which may have belonged to another service before.
 pub(crate) fn of_check(
     guard: &Guard,
     rows: &impl Registered,
@@ -175,8 +175,8 @@ pub(super) fn register(guard: &Guard, view: &View, wanted: &Registration<'_>) ->
     })
 }
 
-/// Checks the rights for a deregistration. The right to write a host includes removing everything on it. Other clients may remove their
-/// services and the checks of these.
+/// Checks the permissions for a deregistration. The permission to write a host includes removing everything on it. Other clients may remove
+/// their services and the checks of these.
 pub(super) fn deregister(guard: &Guard, view: &View, gone: &Deregistration<'_>) -> Result<(), ApiError> {
     let Deregistration { node, service_id, check_id } = *gone;
     if guard.allows(Resource::Node, node.as_bytes(), Level::Write) {

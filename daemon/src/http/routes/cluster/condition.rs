@@ -114,7 +114,7 @@ impl Conditions {
     }
 }
 
-/// Rates a member by the time since its last answer to the leader. `end`: the last entry of the leader. `doubt`: why the leader does not
+/// Rates a member by the time since its last response to the leader. `end`: the last entry of the leader. `doubt`: why the leader does not
 /// count on it although it answers.
 fn condition(silent: Option<Duration>, lag: Option<u64>, end: u64, doubt: Option<String>) -> Condition {
     let (state, problem) = match (silent, lag) {

@@ -62,7 +62,7 @@ async fn replace(context: &Context, request: &ApiRequest<'_>, body: Upload) -> A
     Ok(entered(request, &context.host, &found, true))
 }
 
-/// Lets a host without a server join as an agent, if it has lost its servers, or as a server.
+/// Lets an agent join as an agent, if it has lost its servers, or as a server.
 pub(crate) async fn join_from_agent(
     agent: &AgentNode,
     route: &Route,
@@ -82,7 +82,7 @@ pub(crate) async fn join_from_agent(
     Ok(entered(request, &agent.host, &found, restarts))
 }
 
-/// The error of a host without a server that need not join.
+/// The error of an agent that need not join.
 pub(crate) fn uses_cluster() -> ApiError {
     let text = "this host already uses a cluster through its agent, and its servers answer. To use another cluster, remove \
                 the token from its file, if it has one, run `konsulctl cluster leave` here, start the service again, and \

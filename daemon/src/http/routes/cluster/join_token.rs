@@ -174,7 +174,7 @@ fn expiry(expires_ms: u64) -> Option<String> {
     (expires_ms != JOIN_TOKEN_UNTIL_REVOKED).then(|| rfc3339(expires_ms))
 }
 
-/// Returns the fingerprint by which a joining node recognizes this cluster: the key of its authority.
+/// Returns the fingerprint by which a joining node recognizes this cluster: the key of its CA.
 async fn pin(context: &Context) -> Result<[u8; 32], ApiError> {
     let view = context.view(Consistency::Leader).await?;
     let Some((record, _)) = view.record(ca::KEY.as_bytes())? else {
@@ -229,7 +229,7 @@ async fn list(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     Ok(request.serialized(&infos))
 }
 
-/// Describes a token. `hosts` are all hosts with an agent.
+/// Describes a token. `hosts` are all agents.
 fn info(token: &konsul_state::JoinToken, hosts: &[Row<AgentHost<'_>>], now_ms: u64) -> JoinTokenInfo {
     // The state of the token for a node that has not used it yet.
     let state = match token.check(now_ms, false) {

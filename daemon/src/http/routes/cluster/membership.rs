@@ -1,4 +1,4 @@
-//! `POST /v1/cluster/{leave,remove,promote,demote}`: changes the members and the voters of the cluster, and removes hosts with an agent.
+//! `POST /v1/cluster/{leave,remove,promote,demote}`: changes the members and the voters of the cluster, and removes agents.
 //! Every node accepts these requests.
 
 use crate::cluster::audit::{self, event};
@@ -64,7 +64,7 @@ async fn change(context: &Context, api_request: &ApiRequest<'_>, op: MembershipO
     Ok(api_request.serialized(&answer(done)))
 }
 
-/// Removes a host with an agent. The state machine writes the row of the audit.
+/// Removes an agent. The state machine writes the row of the audit.
 pub(crate) async fn remove_agent(context: &Context, request: &ApiRequest<'_>, name: &str) -> Result<(), ApiError> {
     let (who, from) = (context.who(request), request.client.to_string());
     let origin = audit::origin(&from, &context.host.node_name);
@@ -106,7 +106,7 @@ fn event_of(op: MembershipOp) -> &'static str {
     }
 }
 
-/// Returns the answer after the removal of a host with an agent.
+/// Returns the response after the removal of an agent.
 pub(crate) fn removed_agent(name: String) -> api::MembershipAnswer {
     answer(MembershipDone { id: 0, name, done: Done::Now, voters: 0, tolerance: 0 })
 }

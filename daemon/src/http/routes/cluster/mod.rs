@@ -182,7 +182,7 @@ pub(crate) async fn describe(context: &Context) -> ClusterStatus {
     described
 }
 
-/// Counts the hosts with an agent; `None`: there are none.
+/// Counts the agents; `None`: there are none.
 fn agents(view: &View) -> Result<Option<Agents>, StateError> {
     let hosts = view.agent_hosts()?;
     let mut silent = 0;

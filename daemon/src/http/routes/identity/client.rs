@@ -42,7 +42,7 @@ fn new_secret() -> Result<String, ApiError> {
     Ok(URL_SAFE_NO_PAD.encode(random))
 }
 
-/// Describes the client in the path. `secret`: its new secret, which no other answer contains.
+/// Describes the client in the path. `secret`: its new secret, which no other response contains.
 pub(super) async fn answer(context: &Context, request: &ApiRequest<'_>, secret: Option<String>) -> ApiResult {
     let (tenant, id) = names(request)?;
     let client = context.cluster.issuer.records().client(tenant, id).await.map_err(failed)?;

@@ -1,5 +1,5 @@
-//! `/v1/identity/*`: tenants and their clients. A client that can create identities can grant rights, so these routes need the right to
-//! change access control. Errors are JSON with accurate status codes.
+//! `/v1/identity/*`: tenants and their clients. A client that can create identities can grant permissions, so these routes need the
+//! permission to change access control. Errors are JSON with accurate status codes.
 
 mod client;
 mod tenant;

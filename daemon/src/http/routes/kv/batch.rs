@@ -39,7 +39,7 @@ struct Batch<'b> {
     ops: Option<Vec<Write<'b>>>,
 }
 
-/// One write. Which members it has depends on `op`.
+/// One write. Which fields it has depends on `op`.
 #[derive(Debug, Default)]
 struct Write<'b> {
     op: Cow<'b, [u8]>,
@@ -72,7 +72,7 @@ impl<'b> Object<'b> for Write<'b> {
 }
 
 impl Write<'_> {
-    /// Returns the write, or `None` if its members are not those of its `op`.
+    /// Returns the write, or `None` if its fields are not those of its `op`.
     fn command(&self) -> Option<KvWrite<'_>> {
         let (value, flags) = (self.value.as_deref().unwrap_or_default(), self.flags.unwrap_or_default());
         let has_value = self.value.is_some() || self.flags.is_some();
@@ -170,7 +170,7 @@ fn checked<'b>(ops: &'b [Write<'_>], ops_max: usize, value_bytes_max: u64) -> Re
     Ok(writes)
 }
 
-/// Explains which members a write has.
+/// Explains which fields a write has.
 const FORMS: &str = "`set` has a key, a value and flags, `cas` also an index; `delete` has a key, `delete-cas` also an index; \
                      `delete-tree` has a prefix";
 

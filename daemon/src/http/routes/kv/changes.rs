@@ -1,5 +1,5 @@
-//! Changes of keys as JSON, one by one or in groups: what one client changed within a minute in one top-level folder, or deleted at once. An
-//! import would otherwise fill a list, and a deleted folder could only be put back key by key.
+//! Changes of keys as JSON, one by one or in groups: what one client changed within a minute in one top-level prefix, or deleted at once. An
+//! import would otherwise fill a list, and a deleted prefix could only be put back key by key.
 
 use crate::acl::Guard;
 use konsul_api::history::{ChangeGroup, ChangeKind as Kind, ChangePlace, KeyChange, OldValue, Writer, WriterKind};
@@ -88,7 +88,7 @@ impl Group<'_> {
         }
     }
 
-    /// Returns the longest folder that contains all keys.
+    /// Returns the longest prefix that contains all keys.
     fn folder(&self) -> &[u8] {
         // The keys are in order, so what the first and the last one share is the beginning of all.
         let (Some(first), Some(last)) = (self.keys.first(), self.keys.last()) else { return b"" };
@@ -98,7 +98,7 @@ impl Group<'_> {
     }
 }
 
-/// Returns the key up to its first slash; empty: the key is in no folder.
+/// Returns the key up to its first slash; empty: the key is in no prefix.
 fn top_folder(key: &[u8]) -> &[u8] {
     key.iter().position(|byte| *byte == b'/').map_or(b"", |slash| &key[..=slash])
 }

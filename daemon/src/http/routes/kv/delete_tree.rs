@@ -53,7 +53,7 @@ struct Steps {
 impl Steps {
     async fn run(mut self) -> Result<bool, ApiError> {
         while let Some(parts) = self.next().await? {
-            // The history keeps a deletion whole or not at all, and it has no room for one with several steps.
+            // The history keeps a deletion whole or not at all, and it has no space for one with several steps.
             self.changes = self.changes.clone().keeping(Keep::Nothing);
             let ops = parts.iter().map(Part::deletion).collect();
             let index = self.propose(&KvBatch { atomic: false, ops }).await?.index;

@@ -54,7 +54,7 @@ const ALWAYS: Param =
 
 const LIMIT_DEFAULT: u64 = 100;
 const LIMIT_MAX: u64 = 1_000;
-/// A larger value is only in an answer if the client asks for it.
+/// A larger value is only in a response if the client asks for it.
 const VALUE_BYTES_MAX: usize = 64 << 10;
 /// A list ends after this amount of old values.
 const LIST_BYTES_MAX: usize = 8 << 20;
@@ -127,7 +127,7 @@ impl Query for HistoryQuery {
 }
 
 impl HistoryQuery {
-    /// Old values need the same right as the current one.
+    /// Old values need the same permission as the current one.
     fn require(&self, guard: &Guard) -> Result<(), ApiError> {
         match self.list {
             Some(_) => Ok(guard.require_list(&self.path)?),
@@ -188,7 +188,7 @@ impl HistoryQuery {
     }
 
     /// Returns the reason why old values of this key, or under this prefix, are not kept; `None`: they are, or the client may read no key
-    /// there. An exclusion would reveal the place of secrets.
+    /// there. An exclusion would reveal the location of secrets.
     fn why_not(&self, view: &View, guard: &Guard) -> Result<Option<String>, StateError> {
         if !view.has_kv_history()? {
             let why = "the history begins with cluster version 4: install the same version on every node, then run \

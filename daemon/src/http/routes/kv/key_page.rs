@@ -115,7 +115,7 @@ impl KeyLevel {
         Ok(KeyPage { entries, next })
     }
 
-    /// Returns the length of the folder that is listed. The prefix may continue with the beginning of a name.
+    /// Returns the length of the prefix that is listed. The prefix may continue with the beginning of a name.
     fn folder_bytes(&self) -> usize {
         self.prefix.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1)
     }
@@ -124,7 +124,7 @@ impl KeyLevel {
         key.len() > self.prefix.len() && key.ends_with(SEPARATOR)
     }
 
-    /// Returns whether the client may see this key, or anything in this folder.
+    /// Returns whether the client may see this key, or anything in this prefix.
     fn shows(&self, guard: &Guard, key: &[u8]) -> bool {
         if !self.is_folder(key) {
             return guard.shows_key(key);

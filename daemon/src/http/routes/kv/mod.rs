@@ -182,7 +182,7 @@ fn may_write(guard: &Guard, key: &[u8]) -> Result<(), ApiError> {
     Ok(guard.require(Resource::Key, key, Level::Write)?)
 }
 
-/// Checks whether the client has the right to perform this write.
+/// Checks whether the client has the permission to perform this write.
 pub(crate) fn may(guard: &Guard, write: &KvWrite<'_>) -> Result<(), ApiError> {
     match *write {
         KvWrite::Set { key, .. }

@@ -65,7 +65,7 @@ impl Query for Execution {
     }
 
     fn asker(&self, client: Caller, view: &View) -> Caller {
-        // If the query cannot be resolved, the client gets an error regardless of its rights.
+        // If the query cannot be resolved, the client gets an error regardless of its permissions.
         resolved(&self.name, view).ok().and_then(|query| holder(&query)).unwrap_or(client)
     }
 

@@ -146,7 +146,7 @@ fn may_write(guard: &Guard, name: &str) -> Result<(), ApiError> {
     Ok(guard.require(Resource::Query, name.as_bytes(), Level::Write)?)
 }
 
-/// Changes a query, if the client has the rights to its old and its new name. `name` is empty if the name does not change.
+/// Changes a query, if the client has the permissions for its old and its new name. `name` is empty if the name does not change.
 async fn change(
     context: &Context,
     request: &ApiRequest<'_>,

@@ -12,7 +12,7 @@ use konsul_api::health::Health;
 use konsul_api::number::to_u64;
 use std::time::Duration;
 
-/// A host without a server is ready if a server has answered it within this time.
+/// An agent is ready if a server has answered it within this time.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 const STOPPING: &str = "this node is stopping";
 
@@ -41,7 +41,7 @@ fn ready(node: NodeState<'_>, request: &ApiRequest<'_>) -> Response<Body> {
     }
 }
 
-/// Returns the reasons why a host without a server is not ready. It needs a server for nearly every request.
+/// Returns the reasons why an agent is not ready. It needs a server for nearly every request.
 fn agent_not_ready(agent: &AgentNode) -> Vec<String> {
     let is_connected = agent.upstream.silence().is_some_and(|silence| silence <= SILENCE_MAX);
     let silent = || {

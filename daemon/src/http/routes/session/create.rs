@@ -82,7 +82,7 @@ impl Object<'_> for ServiceCheck {
 }
 
 impl NewSession {
-    /// Parses the body. `own_node` is the host of the session if the body names none. Unknown members are ignored, as in Consul.
+    /// Parses the body. `own_node` is the host of the session if the body names none. Unknown fields are ignored, as in Consul.
     pub(super) fn parse(body: &[u8], own_node: &str) -> Result<NewSession, Wrong> {
         let mut session = if body.is_empty() { NewSession::default() } else { object::read(body)? };
         session.node.get_or_insert_with(|| own_node.to_owned());
@@ -90,7 +90,7 @@ impl NewSession {
         Ok(session)
     }
 
-    /// Settles the two members for checks, which both have a default. If the older `Checks` is empty, the session has no host checks. If it
+    /// Settles the two fields for checks, which both have a default. If the older `Checks` is empty, the session has no host checks. If it
     /// has only its default, or if `NodeChecks` is empty, `NodeChecks` applies.
     fn settle_checks(&mut self) {
         if self.checks.is_empty() {

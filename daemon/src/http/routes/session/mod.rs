@@ -72,7 +72,7 @@ fn query(request: &ApiRequest<'_>, lookup: Which) -> Arc<dyn Query> {
     Arc::new(LookupQuery { lookup, pretty: request.pretty() })
 }
 
-/// Checks the right to change sessions of this host.
+/// Checks the permission to change sessions of this host.
 fn may_write(guard: &Guard, node: &str) -> Result<(), ApiError> {
     Ok(guard.require(Resource::Session, node.as_bytes(), Level::Write)?)
 }
@@ -139,7 +139,7 @@ fn renewable(
 }
 
 /// Checks a renewal against the old state of a node that is behind, so that its clients keep their locks. The leader confirms the
-/// rights here, and the session when it renews it. Returns `None` if only the current state can decide.
+/// permissions here, and the session when it renews it. Returns `None` if only the current state can decide.
 async fn renewable_while_behind(context: &Context, request: &ApiRequest<'_>, id: [u8; 16]) -> Option<Renewable> {
     let taken = context.cluster.consensus.sessions().rights_taken_if_behind().await;
     let view = context.view(Consistency::Stale).await.ok()?;

@@ -1,7 +1,7 @@
 //! `/v1/cluster/archive` and `/v1/cluster/backup`: saves all data as one file with checksums, and restores it. Errors are JSON with
 //! accurate status codes.
 //!
-//! Saving writes one moment of the state into an unnamed file and sends it from there, so that a slow client does not hold a view of the
+//! Saving writes one view of the state into an unnamed file and sends it from there, so that a slow client does not hold a view of the
 //! state. Restoring verifies the whole archive before the first change. Then the keys go through the log and replace the
 //! old ones at once, so no reader ever sees a partial restore.
 

@@ -1,6 +1,6 @@
 //! `/v1/snapshot`: saves all data as an archive in Consul's format, and restores it.
 //!
-//! Saving streams one moment of the state. Restoring verifies the whole archive before the first change, stages the entries through the
+//! Saving streams one view of the state. Restoring verifies the whole archive before the first change, stages the entries through the
 //! log, and replaces the old ones at once, so no reader ever sees a partial restore.
 
 use crate::backup::consul::container::{self, ArchiveError, Configuration, Limits, Meta, Server, Verified};

@@ -52,7 +52,7 @@ async fn segment(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     }
     let consensus = &context.cluster.consensus;
     let identity = consensus.identity();
-    // Without times, a moment could not be found in the log.
+    // Without times, a point in time could not be found in the log.
     if consensus.state().view()?.cluster_version()? < VERSION_OF_SESSIONS {
         let text = "log entries have no time before the upgrade is finalized: run `konsulctl upgrade finalize` when \
                     all nodes run the new version; until then, only whole archives can be saved";

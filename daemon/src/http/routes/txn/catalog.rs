@@ -29,7 +29,7 @@ impl RowBody {
     }
 }
 
-/// The JSON of an operation. The row is in a member with the name of its type.
+/// The JSON of an operation. The row is in a field with the name of its type.
 #[derive(Debug, Default)]
 pub(super) struct Received<R> {
     verb: String,

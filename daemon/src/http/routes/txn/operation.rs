@@ -175,7 +175,7 @@ fn leaves(op: &TxnOp<'_>, key: &[u8]) -> Option<bool> {
     }
 }
 
-/// Parses the operations in the body. An operation without any known member is ignored, as in Consul.
+/// Parses the operations in the body. An operation without any known field is ignored, as in Consul.
 pub(super) fn parse(text: &[u8]) -> Result<Vec<Op<'_>>, String> {
     let body = json::parse(text)?;
     let wrong = || format!("json: cannot unmarshal {} into Go value of type api.TxnOps", body.kind().name());
@@ -188,7 +188,7 @@ pub(super) fn parse(text: &[u8]) -> Result<Vec<Op<'_>>, String> {
     Ok(ops)
 }
 
-/// An element of the body. It has one member.
+/// An element of the body. It has one field.
 #[derive(Debug, Default)]
 pub(super) struct Element<'b> {
     kv: Option<KvOp<'b>>,

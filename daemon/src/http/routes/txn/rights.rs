@@ -1,4 +1,4 @@
-//! The rights that a client needs for the operations of a transaction.
+//! The permissions that a client needs for the operations of a transaction.
 //!
 //! If the client may not change or check an object, the whole transaction is refused. Objects that it may not read are left out of the
 //! results.
@@ -53,7 +53,7 @@ pub(super) fn placed(failures: Vec<TxnFailure>, places: &[u32]) -> Vec<TxnFailur
     failures.into_iter().map(|failure| TxnFailure { op: place(failure.op), ..failure }).collect()
 }
 
-/// Returns a failure for every operation that would give a host the id or the name of another one without the right to it.
+/// Returns a failure for every operation that would give a host the id or the name of another one without the permission for it.
 pub(super) async fn identities(
     context: &Context,
     request: &ApiRequest<'_>,

@@ -1,8 +1,8 @@
-//! `/ui/`: the web page. Its files are parts of this program and contain no data. The page reads and writes through the API, with the
+//! `/ui/`: the web page. Its files are parts of this binary and contain no data. The page reads and writes through the API, with the
 //! permissions of its visitor's token.
 //!
 //! The page itself is requested each time. It names its files below a hash of all of them, so browsers keep them for a year, and a new
-//! version of the program never mixes with the files of an old one.
+//! version of the binary never mixes with the files of an old one.
 
 /// Embeds files of a directory of the repository, each with its name.
 macro_rules! files {
