@@ -1,4 +1,4 @@
-//! `/v1/acl`: tokens, policies and roles. The JSON members are in the order in which Consul writes them.
+//! `/v1/acl`: tokens, policies and roles. The JSON fields are in the order in which Consul writes them.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -89,7 +89,7 @@ pub struct Link {
     pub name: String,
 }
 
-/// Grants the rights that a program needs to provide a service.
+/// Grants the permissions that a program needs to provide a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceIdentity {
@@ -100,7 +100,7 @@ pub struct ServiceIdentity {
     pub datacenters: Vec<String>,
 }
 
-/// Grants the rights that a host needs.
+/// Grants the permissions that a host needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NodeIdentity {
@@ -228,11 +228,11 @@ pub struct Login {
     pub meta: BTreeMap<String, String>,
 }
 
-/// The mode of access control: what happens to a request that lacks a right.
+/// The mode of access control: what happens to a request that lacks a permission.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// Rights are not checked.
+    /// Permissions are not checked.
     #[default]
     Off,
     /// The node records the request and accepts it. Only requests that concern access control itself are refused.
@@ -295,20 +295,20 @@ pub struct ModeAnswer {
     pub cluster_mark: String,
 }
 
-/// A missing right, as recorded by the answering node.
+/// A missing permission, as recorded by the answering node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
     /// The accessor id of the client's token; empty: the token is unknown.
     pub accessor: String,
     /// The address of the client; empty: unknown.
     pub from: String,
-    /// The missing right, such as `key:write app/a`.
+    /// The missing permission, such as `key:write app/a`.
     pub missing: String,
     /// The kind of resource, as policies spell it.
     pub resource: String,
     /// The name of the resource.
     pub name: String,
-    /// Whether the right concerns every name that begins with `name`.
+    /// Whether the permission concerns every name that begins with `name`.
     pub prefix: bool,
     /// `read`, `list` or `write`.
     pub access: String,
@@ -318,7 +318,7 @@ pub struct Refusal {
     pub last: String,
 }
 
-/// A right to check in `POST /v1/internal/acl/authorize`, and the answer.
+/// A permission to check in `POST /v1/internal/acl/authorize`, and the response.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Authorization {
@@ -332,12 +332,12 @@ pub struct Authorization {
     pub allow: bool,
 }
 
-/// `GET /v1/internal/agent/rights`: the rights of a client, which the agent of its host checks by itself.
+/// `GET /v1/internal/agent/rights`: the permissions of a client, which the agent of its host checks by itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentRights {
     /// Whether every request is allowed.
     pub open: bool,
-    /// Whether missing rights are recorded in spite of that. Otherwise the other members have no meaning then.
+    /// Whether missing permissions are recorded in spite of that. Otherwise the other fields have no meaning then.
     #[serde(default)]
     pub watched: bool,
     /// The accessor id of the client's token, a UUID.

@@ -122,7 +122,7 @@ pub struct AgentService {
     /// Whether the agent keeps tags that clients changed in the catalog.
     #[serde(default)]
     pub enable_tag_override: bool,
-    /// A hash of the definition. Only the answer about a single service contains it.
+    /// A hash of the definition. Only the response about a single service contains it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content_hash: Option<String>,
 }

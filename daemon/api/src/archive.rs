@@ -57,7 +57,7 @@ pub struct ArchiveFacts {
 pub struct ArchiveMaker {
     /// The name of the node that made the archive.
     pub made_by: String,
-    /// The version of the program that made the archive.
+    /// The version of the binary that made the archive.
     pub version: String,
     /// The name of the datacenter; `None`: the archive is of a version before 0.5.0, which did not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -147,8 +147,8 @@ pub struct BackupReport {
     /// The duration in milliseconds.
     #[serde(default)]
     pub took_ms: u64,
-    /// Whether the archive is in the cluster's backup location, where programs look for the newest one, and not in another file. A success
-    /// there ends the failures there of all nodes.
+    /// Whether the archive is in the cluster's backup destination, where programs look for the newest one, and not in another file. A
+    /// success there ends the failures there of all nodes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub on_shelf: bool,
     /// Where the archive is. Outside of the cluster's backup destination, it is an extra copy.
@@ -270,14 +270,14 @@ impl BackupKind {
     }
 }
 
-/// `GET /v1/cluster/backup`, and the answer to a report.
+/// `GET /v1/cluster/backup`, and the response to a report.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupStatus {
     /// The last archive that was stored; `null`: none was reported.
     pub saved: Option<BackupDone>,
     /// The last archive that was verified.
     pub verified: Option<BackupDone>,
-    /// The last archive that was stored in the cluster's backup location.
+    /// The last archive that was stored in the cluster's backup destination.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_shelf: Option<BackupDone>,
     /// The operations that have failed, and have not succeeded since.

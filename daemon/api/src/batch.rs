@@ -43,7 +43,7 @@ pub enum BatchOp {
     DeleteTree { prefix: String },
 }
 
-/// The answer. Its status is 200, or 409 if an atomic batch was undone.
+/// The response. Its status is 200, or 409 if an atomic batch was undone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchAnswer {
     /// Whether anything was written.

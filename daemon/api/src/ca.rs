@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The current function of an authority.
+/// The current function of a CA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CaStage {
@@ -17,9 +17,9 @@ pub enum CaStage {
 /// A certificate authority of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaAuthority {
-    /// The number of the authority. The first one has the number 1.
+    /// The number of the CA. The first one has the number 1.
     pub number: u64,
-    /// The current function of the authority.
+    /// The current function of the CA.
     pub stage: CaStage,
     /// SHA-256 of its certificate, hex.
     pub fingerprint: String,
@@ -27,16 +27,16 @@ pub struct CaAuthority {
     pub not_before: String,
     /// The end of its validity.
     pub not_after: String,
-    /// The id of the sealing key that encrypts the authority's private key.
+    /// The id of the sealing key that encrypts the CA's private key.
     pub sealing_key: String,
     /// Whether the answering node has that sealing key, and can therefore sign.
     pub can_sign: bool,
-    /// The authority's certificate in PEM. Earlier servers do not send it.
+    /// The CA's certificate in PEM. Earlier servers do not send it.
     #[serde(default)]
     pub certificate: String,
 }
 
-/// A member that delays the replacement of the authority.
+/// A member that delays the replacement of the CA.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RotationBlocker {
     /// The member's node id.
@@ -47,12 +47,12 @@ pub struct RotationBlocker {
     pub why: String,
 }
 
-/// `GET /v1/cluster/ca`: the authorities that the answering node trusts.
+/// `GET /v1/cluster/ca`: the CAs that the answering node trusts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaStatus {
-    /// The authorities, oldest first. There are several only while the authority is being replaced.
+    /// The CAs, oldest first. There are several only while the CA is being replaced.
     pub authorities: Vec<CaAuthority>,
-    /// Whether the authority is being replaced.
+    /// Whether the CA is being replaced.
     pub rotating: bool,
     /// The members that delay the replacement; `null`: the answering node could not ask the leader, which has this list.
     pub waiting: Option<Vec<RotationBlocker>>,
@@ -61,7 +61,7 @@ pub struct CaStatus {
 /// `POST /v1/cluster/ca/rotate`: the replacement has started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaRotation {
-    /// The number of the new authority.
+    /// The number of the new CA.
     pub number: u64,
 }
 
@@ -74,6 +74,6 @@ pub struct OwnCertificate {
     pub not_after: String,
     /// The number of seconds until it expires; 0: it has expired.
     pub expires_in_s: u64,
-    /// The number of the cluster's authority that signed it; `null`: an external authority signed it.
+    /// The number of the cluster's CA that signed it; `null`: an external CA signed it.
     pub authority: Option<u64>,
 }

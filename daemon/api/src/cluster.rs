@@ -69,7 +69,7 @@ pub struct NodeStatus {
     pub id: u64,
     /// Configured name.
     pub name: String,
-    /// The version of the program.
+    /// The version of the binary.
     pub version: String,
     /// The role of the node.
     pub role: Role,
@@ -83,7 +83,7 @@ pub struct NodeStatus {
     pub applied_index: u64,
     /// Index of the newest snapshot.
     pub snapshot_index: u64,
-    /// When the leader accepted the newest write that this node has applied; absent in answers of older programs.
+    /// When the leader accepted the newest write that this node has applied; absent in responses of older binaries.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub newest_write: Option<String>,
     /// Milliseconds since this node last heard from the leader; `null` if never. 0 on the leader.
@@ -169,7 +169,7 @@ pub struct Member {
     /// connection, or it is the answering node itself.
     #[serde(default)]
     pub encryption: Option<String>,
-    /// The health of the member; absent in answers of older programs.
+    /// The health of the member; absent in responses of older binaries.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<MemberState>,
     /// The reason why the member is not `alive`.
@@ -217,7 +217,7 @@ pub struct EnteredAnswer {
     pub restarts: bool,
 }
 
-/// The answer to a transfer of leadership.
+/// The response to a transfer of leadership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferAnswer {
     /// The old leader.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// An event. The JSON members are in the order in which Consul writes them.
+/// An event. The JSON fields are in the order in which Consul writes them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Event {
@@ -22,7 +22,7 @@ pub struct Event {
     pub tag_filter: String,
     /// Always 1.
     pub version: u64,
-    /// A number that grows from one event to the next; 0 in the answer to the client that fired the event.
+    /// A number that grows from one event to the next; 0 in the response to the client that fired the event.
     #[serde(rename = "LTime")]
     pub l_time: u64,
 }

@@ -13,7 +13,7 @@ pub enum Dialect {
     Configuration,
 }
 
-/// A value with its place.
+/// A value with its position.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Value {
     /// The offset in the text.
@@ -112,7 +112,7 @@ impl Parser<'_> {
         }
     }
 
-    /// Reads members until the closing brace, or until the end of the text if there was no opening brace.
+    /// Reads fields until the closing brace, or until the end of the text if there was no opening brace.
     fn members(&mut self, opened_at: Option<usize>, depth: usize) -> Result<Vec<(String, Value)>, Mistake> {
         let mut members = Vec::new();
         loop {

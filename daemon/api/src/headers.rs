@@ -22,7 +22,7 @@ pub const FORGOTTEN: &str = "X-Konsul-Forgotten";
 pub const UNREACHED: &str = "X-Konsul-Unreached";
 /// The time since which all servers that answered have recorded refusals. Absent if one of them has a version up to 0.4.
 pub const RECORDED_SINCE: &str = "X-Konsul-Recorded-Since";
-/// The right that a client lacks, on 403.
+/// The permission that a client lacks, on 403.
 pub const MISSING: &str = "X-Konsul-Missing";
 /// Marks a change of services and checks that waits on its host until a server answers.
 pub const PENDING: &str = "X-Konsul-Pending";

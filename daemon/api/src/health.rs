@@ -13,7 +13,7 @@ pub struct Health {
     /// Problems that will make `ok` false unless an operator acts, and changes that wait for a server, one sentence each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-    /// The server that a host without one uses, as `host:port`; absent: the answering node is itself a server.
+    /// The server that an agent uses, as `host:port`; absent: the answering node is itself a server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server: Option<String>,
     /// The number of acknowledged changes of services and checks that are not in the catalog yet; absent: none.

@@ -36,20 +36,20 @@ pub struct KeyChange {
     pub group: Option<ChangeGroup>,
 }
 
-/// What one client changed within a minute in one top-level folder, or deleted at once.
+/// What one client changed within a minute in one top-level prefix, or deleted at once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeGroup {
     /// The number of keys.
     pub keys: u64,
     /// The first keys in their order.
     pub names: Vec<String>,
-    /// The folder that contains all of them.
+    /// The prefix that contains all of them.
     pub folder: String,
     /// The oldest of the changes.
     pub oldest: ChangePlace,
 }
 
-/// The place of a change in the history. It gives `before` and `before_key` for the next answer.
+/// The position of a change in the history. It gives `before` and `before_key` for the next response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangePlace {
     /// Log index of the change.

@@ -75,7 +75,7 @@ pub struct Client {
     pub created_at: String,
     /// The creation time of each of its secrets, oldest first.
     pub secrets: Vec<String>,
-    /// The new secret. Only the answer to its creation contains it.
+    /// The new secret. Only the response to its creation contains it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
 }
@@ -95,7 +95,7 @@ pub struct ClientRequest {
     pub enabled: Option<bool>,
 }
 
-/// The answer to a deletion.
+/// The response to a deletion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deleted {
     /// The name of the deleted object.

@@ -34,7 +34,7 @@ pub struct JoinTokenRequest {
     pub autoscale: Option<bool>,
 }
 
-/// A new token. No other answer ever contains it.
+/// A new token. No other response ever contains it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinTokenAnswer {
     /// The token to pass to `konsulctl cluster join`. It is a secret.
@@ -64,7 +64,7 @@ pub enum JoinTokenState {
     Revoked,
 }
 
-/// A token in the answer of `GET /v1/cluster/join-token`. It has no secret, because the cluster does not store the secret.
+/// A token in the response of `GET /v1/cluster/join-token`. It has no secret, because the cluster does not store the secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinTokenInfo {
     /// The id of the token.

@@ -6,20 +6,20 @@ use serde::{Deserialize, Serialize};
 /// A part of one level.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyPage {
-    /// The keys and folders, ordered by name.
+    /// The keys and prefixes, ordered by name.
     pub entries: Vec<KeySummary>,
     /// The value of `?after=` for the next page; `null`: this is the last one.
     pub next: Option<String>,
 }
 
-/// A key, or a folder: all keys that begin with a name and a slash.
+/// A key, or a prefix: all keys that begin with a name and a slash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeySummary {
-    /// The last part of the key. That of a folder ends with a slash.
+    /// The last part of the key. That of a prefix ends with a slash.
     pub name: String,
     /// The whole key.
     pub key: String,
-    /// Whether this is a folder. The following members are then 0 or `null`.
+    /// Whether this is a prefix. The following fields are then 0 or `null`.
     pub is_folder: bool,
     /// The size of the value in bytes.
     pub size: u64,

@@ -13,7 +13,7 @@ pub const LITERAL: &str = "literal";
 /// The key in which `konsulctl notify` records what it has announced. Lists of what users changed omit it.
 pub const NOTIFICATIONS: &str = "konsul/notifications";
 
-/// One entry. The JSON members are in the order in which Consul writes them.
+/// One entry. The JSON fields are in the order in which Consul writes them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct KvEntry {

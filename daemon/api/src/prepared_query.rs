@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A prepared query. The JSON members are in the order in which Consul writes them.
+/// A prepared query. The JSON fields are in the order in which Consul writes them.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PreparedQuery {
@@ -14,7 +14,8 @@ pub struct PreparedQuery {
     pub name: String,
     /// Always empty, because a query does not depend on a session.
     pub session: String,
-    /// The token whose rights the query runs with; empty: it runs with the rights of the client. Answers contain `<hidden>` instead.
+    /// The token whose permissions the query runs with; empty: it runs with the permissions of the client. Responses contain `<hidden>`
+    /// instead.
     pub token: String,
     /// The rule by which the query answers for other names as well.
     pub template: Template,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::reason::{NextStep, ProblemKind, Reason};
 
-/// The answer. It contains only what the client may read.
+/// The response. It contains only what the client may read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problems {
     /// What fails now, in one sentence. "Everything works" only if the client may see everything, and all of it is known.
@@ -14,7 +14,7 @@ pub struct Problems {
     pub headline: String,
     /// The number of all problems.
     pub count: u64,
-    /// The worst ones first, then those that another problem explains. Without `?all`, the answer has the first hundred.
+    /// The worst ones first, then those that another problem explains. Without `?all`, the response has the first hundred.
     pub problems: Vec<Problem>,
     /// Maintenance that leaves each service an instance and began less than a day ago. Other maintenance is a problem.
     #[serde(default)]
@@ -37,7 +37,7 @@ pub struct Problems {
 pub struct Hidden {
     /// In words: "services", "some hosts".
     pub what: String,
-    /// The missing right, such as `service:read`.
+    /// The missing permission, such as `service:read`.
     pub right: String,
 }
 
@@ -72,7 +72,7 @@ pub struct Problem {
     pub explanation: Explanation,
 }
 
-/// What an operator needs to know about a problem. Empty in answers of older programs.
+/// What an operator needs to know about a problem. Empty in responses of older binaries.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Explanation {

@@ -70,7 +70,7 @@ pub enum Reason {
     NotificationsRefused,
 }
 
-/// What fails. The order is that of the answer. Released clients refuse an unknown kind, so none is added.
+/// What fails. The order is that of the response. Released clients refuse an unknown kind, so none is added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ProblemKind {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A session. The JSON members are in the order in which Consul writes them.
+/// A session. The JSON fields are in the order in which Consul writes them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Session {
@@ -52,7 +52,7 @@ pub struct ServiceCheck {
     pub namespace: String,
 }
 
-/// The answer to the creation of a session.
+/// The response to the creation of a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionCreated {
     /// The id of the session, a UUID.

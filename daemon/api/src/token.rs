@@ -6,7 +6,7 @@
 //! konsul-bootstrap-v1.<id>.<nodes>.<secret>.<checksum>[@host:port,…]
 //! ```
 //!
-//! The pin is the SHA-256 of the public key (SPKI) of the cluster's authority, so that a joining node can identify the cluster
+//! The pin is the SHA-256 of the public key (SPKI) of the cluster's CA, so that a joining node can identify the cluster
 //! before it trusts it. A bootstrap token has no pin, because the cluster does not exist yet. The checksum covers the text before
 //! it; operators can add and remove contact points by hand. A token for agents has a name of its own, so that a host knows before it
 //! connects that it will not be a member. A zero before the number of nodes marks a token whose cluster only the administrators of its hosts
@@ -39,12 +39,12 @@ pub struct TokenId([u8; 8]);
 /// The purpose of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// Joining the cluster whose authority has a key with this SHA-256.
+    /// Joining the cluster whose CA has a key with this SHA-256.
     Join {
         /// SHA-256 of the SPKI.
         pin: [u8; 32],
     },
-    /// Using the cluster whose authority has a key with this SHA-256, from a host that is not a member.
+    /// Using the cluster whose CA has a key with this SHA-256, from a host that is not a member.
     Agent {
         /// SHA-256 of the SPKI.
         pin: [u8; 32],

@@ -56,7 +56,7 @@ pub struct TxnError {
     pub what: String,
 }
 
-/// The answer. Either `Results` or `Errors` is null.
+/// The response. Either `Results` or `Errors` is null.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct TxnAnswer {

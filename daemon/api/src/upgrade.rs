@@ -1,4 +1,4 @@
-//! `/v1/cluster/upgrade`: clusters whose members run different versions of the program.
+//! `/v1/cluster/upgrade`: clusters whose members run different versions of the binary.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +9,7 @@ pub struct UpgradeStatus {
     pub cluster_version: u32,
     /// The newest cluster version that a member supports.
     pub newest: u32,
-    /// The features that raising the cluster version to `newest` would enable. Older programs can then no longer rejoin.
+    /// The features that raising the cluster version to `newest` would enable. Older binaries can then no longer rejoin.
     pub brings: Vec<String>,
     /// The reasons why the cluster version cannot be raised.
     pub blocked: Vec<String>,
@@ -17,7 +17,7 @@ pub struct UpgradeStatus {
     pub members: Vec<UpgradeMember>,
 }
 
-/// The program versions of a member.
+/// The binary versions of a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpgradeMember {
     /// Raft node id.
@@ -26,7 +26,7 @@ pub struct UpgradeMember {
     pub name: String,
     /// Whether the member votes.
     pub voter: bool,
-    /// The version of its program; `null`: the member does not report it.
+    /// The version of its binary; `null`: the member does not report it.
     pub version: Option<String>,
     /// The oldest cluster version that it supports.
     pub oldest: Option<u32>,

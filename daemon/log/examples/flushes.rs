@@ -16,7 +16,7 @@ const OPTIONS: Options = Options { segment_bytes: 256 << 10, recycled_max: 8 };
 
 /// The flushes that the device of this directory has finished since it was made.
 fn flushes(directory: &Path) -> Result<u64, Box<dyn Error>> {
-    /// Its place in the file `stat`, see Documentation/block/stat.rst of the kernel.
+    /// Its position in the file `stat`, see Documentation/block/stat.rst of the kernel.
     const FLUSHES: usize = 15;
     let device = fs::metadata(directory)?.dev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));

@@ -41,7 +41,7 @@ pub(crate) struct Header {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Head {
     Header(Header),
-    /// Written by a newer program.
+    /// Written by a newer binary.
     Newer(u32),
     /// No header: a segment that was prepared and never used, or damage.
     None,
@@ -82,7 +82,7 @@ impl Header {
     }
 }
 
-/// The place of a batch, which its checksum covers.
+/// The position of a batch, which its checksum covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BatchPosition {
     pub(crate) salt: u64,
@@ -164,7 +164,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// By their bytes, which are one more than the place here.
+    /// By their bytes, which are one more than the position here.
     const ALL: [Kind; 7] =
         [Kind::Entry, Kind::Value, Kind::Committed, Kind::Truncate, Kind::Purge, Kind::State, Kind::Close];
 
@@ -195,7 +195,7 @@ pub(crate) struct Record<'b> {
     pub(crate) offset: u64,
 }
 
-/// Why bytes with a right checksum are no record: a newer program wrote them, or the program has a fault.
+/// Why bytes with a right checksum are no record: a newer binary wrote them, or the program has a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("no known record at offset {offset}")]
 pub(crate) struct UnknownRecord {

@@ -9,7 +9,7 @@ pub(crate) enum Mutant {
     TrustsCache,
     /// An invalid batch is the end of the log, whatever follows it.
     NeverSearches,
-    /// The checksum of a batch does not cover its place.
+    /// The checksum of a batch does not cover its position.
     ChecksumWithoutPlace,
     /// A new segment is used before its name is durable.
     NameNotDurable,

@@ -46,7 +46,7 @@ pub enum Step {
 }
 
 impl<F> Making<F> {
-    /// Whether the log uses up its room faster than this file gets ready.
+    /// Whether the log uses up its space faster than this file gets ready.
     fn is_behind(&self, appended: u64, length: u64) -> bool {
         let [filled, length, used, room] = [self.filled, length, appended - self.appended, self.room].map(u128::from);
         used * length > filled * room
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn a_file_is_urgent_when_the_log_uses_up_its_room_faster() {
-        // A file of 200 bytes, begun when the log had appended 100 bytes and had room for 1000 more.
+        // A file of 200 bytes, begun when the log had appended 100 bytes and had space for 1000 more.
         for (filled, appended, expected) in [
             (0, 100, false),
             (0, 101, true),

@@ -48,7 +48,7 @@ pub enum OpenError {
         /// Where and how.
         why: String,
     },
-    /// A newer program wrote it.
+    /// A newer binary wrote it.
     #[error(
         "segment {segment} of the log has format {found}, but this version supports only {VERSION}: upgrade konsuld"
     )]

@@ -145,7 +145,7 @@ impl<F: DiskFile> Spares<F> {
         self.ready.iter().map(|segment| segment.length).sum()
     }
 
-    /// The segment after the one in use, with room for `length` bytes. Without one that is ready, it is made here and only
+    /// The segment after the one in use, with space for `length` bytes. Without one that is ready, it is made here and only
     /// allocated: the writer fills it part by part.
     pub(crate) fn take<D: Disk<File = F>>(&mut self, disk: &D, length: u64) -> Result<Segment<F>, SpaceError> {
         let ran_out = self.ready.is_empty();

@@ -194,7 +194,7 @@ impl Cluster {
     pub(crate) async fn kill(&self, id: u64) {
         let Some(node) = self.lock().remove(&id) else { return };
         self.network.plug_out(id);
-        // From now on, this life of the node writes nothing.
+        // From now on, this incarnation of the node writes nothing.
         drop(self.disk(id).next_life());
         self.oracle.see(Event::Fault(format!("node {id} loses its power")));
         // An error is expected, because the node has lost its disk.
@@ -202,7 +202,7 @@ impl Cluster {
     }
 }
 
-/// Reports every term in which this life of the node leads, until its Raft core ends.
+/// Reports every term in which this incarnation of the node leads, until its Raft core ends.
 async fn watch(node: u64, raft: &Raft, oracle: &Oracle) {
     let mut metrics = raft.server_metrics();
     let mut told = None;

@@ -65,7 +65,7 @@ struct Inner {
     /// The content on the disk.
     on_disk: Content,
     snapshot: Option<(SnapshotMeta, Arc<Records>)>,
-    /// How often the node was started. Earlier lives of the node can no longer write.
+    /// How often the node was started. Earlier incarnations of the node can no longer write.
     life: u64,
     /// The beginning of the last flush, and the time at which its last write reaches the disk.
     flush: Option<(SimInstant, SimInstant)>,
@@ -96,8 +96,8 @@ impl Disk {
         self.inner.lock().expect("nothing panics while it holds the lock")
     }
 
-    /// Simulates a power cut: only the content on the disk remains. Returns the log for the next life of the node, and the number
-    /// of that life.
+    /// Simulates a power cut: only the content on the disk remains. Returns the log for the next incarnation of the node, and the number
+    /// of that incarnation.
     pub(crate) fn next_life(&self) -> (Log, u64) {
         let mut inner = self.lock();
         inner.life += 1;
@@ -147,7 +147,7 @@ impl Disk {
     }
 }
 
-/// The log of one life of a node.
+/// The log of one incarnation of a node.
 #[derive(Debug, Clone)]
 pub(crate) struct Log {
     disk: Disk,

@@ -88,7 +88,7 @@ fn leader(clients: &Clients) -> Option<Running> {
     clients.cluster.running().into_iter().filter(Running::leads).max_by_key(term)
 }
 
-/// Sends a command to the leader. Returns its answer, if there is one.
+/// Sends a command to the leader. Returns its response, if there is one.
 pub(crate) async fn propose(clients: &Clients, command: &Command<'_>) -> Option<Outcome> {
     let mut encoded = Vec::new();
     command.encode(&mut encoded);

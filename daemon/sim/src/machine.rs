@@ -1,5 +1,5 @@
-//! The replicated state of one life of a node. It uses konsul-state with files that are deleted when the life ends, as after a
-//! power cut.
+//! The replicated state of one incarnation of a node. It uses konsul-state with files that are deleted when the incarnation ends, as after
+//! a power cut.
 
 use crate::disk::Disk;
 use crate::event::Event;
@@ -107,7 +107,7 @@ impl Machine {
         Ok(Machine { node, inner: Arc::new(Mutex::new(inner)), disk, oracle, mutant, began: now() })
     }
 
-    /// Returns the time since this life of the node began.
+    /// Returns the time since this incarnation of the node began.
     fn now(&self) -> Timestamp {
         Timestamp::from_start(now() - self.began)
     }

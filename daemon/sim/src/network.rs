@@ -28,7 +28,7 @@ const SLOW_US: std::ops::Range<u64> = 5_000..60_000;
 /// openraft's pause between attempts to reach an absent node.
 const BACKOFF: Duration = Duration::from_millis(50);
 
-/// One life of a node, as other nodes reach it.
+/// One incarnation of a node, as other nodes reach it.
 #[derive(Clone)]
 pub(crate) struct Node {
     pub(crate) raft: Raft,
@@ -58,7 +58,7 @@ struct Inner {
     lost: u32,
     /// The time that distance adds to each round trip.
     round_trip: Duration,
-    /// Pairs of lives that have exchanged messages. With their first message they also exchange their memories of each other's
+    /// Pairs of incarnations that have exchanged messages. With their first message they also exchange their memories of each other's
     /// disks.
     greeted: BTreeSet<[(u64, u64); 2]>,
 }
@@ -130,7 +130,7 @@ impl Network {
         (!lost && !inner.cut.contains(&(from, to))).then_some(delay)
     }
 
-    /// Returns whether this life of the node still runs.
+    /// Returns whether this incarnation of the node still runs.
     pub(crate) fn lives(&self, id: u64, life: u64) -> bool {
         self.lock().nodes.get(&id).is_some_and(|node| node.life == life)
     }
@@ -139,7 +139,7 @@ impl Network {
         self.lock().nodes.get(&id).cloned()
     }
 
-    /// At the first message between two lives, each node compares its disk with what the other one remembers of it.
+    /// At the first message between two incarnations, each node compares its disk with what the other one remembers of it.
     fn greet(&self, from: (u64, u64), to: (u64, u64)) {
         let pair = if from < to { [from, to] } else { [to, from] };
         if !self.lock().greeted.insert(pair) {
@@ -150,7 +150,7 @@ impl Network {
         sender.disks.compare_own(&format!("node {}", to.0), receiver.disks.seen(from.0));
     }
 
-    /// Sends a message, lets the receiver process it with `serve`, and returns its answer.
+    /// Sends a message, lets the receiver process it with `serve`, and returns its response.
     pub(crate) async fn ask<F, R, Fut>(&self, from: (u64, u64), to: u64, limit: Duration, serve: F) -> Result<R, String>
     where
         F: FnOnce(Node) -> Fut,
@@ -181,7 +181,7 @@ impl Network {
     }
 }
 
-/// The sender of one life of a node.
+/// The sender of one incarnation of a node.
 #[derive(Clone)]
 pub(crate) struct Sender {
     pub(crate) network: Network,

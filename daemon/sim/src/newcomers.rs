@@ -7,7 +7,7 @@ use crate::types::{now, sleep};
 use std::time::Duration;
 
 const PAUSE: Duration = Duration::from_millis(2);
-/// Answers after these cannot violate the invariant.
+/// Responses after these cannot violate the invariant.
 const ANSWERS: usize = 3;
 const LIMIT: Duration = Duration::from_secs(30);
 

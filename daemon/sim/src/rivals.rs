@@ -48,7 +48,7 @@ pub(crate) async fn run(clients: Clients, seed: u64) {
     clients.left.fetch_sub(1, Ordering::SeqCst);
 }
 
-/// Reports the indexes in the answer.
+/// Reports the indexes in the response.
 fn report(clients: &Clients, outcome: &Outcome) {
     let Outcome::Txn(Ok(results)) = outcome else { return };
     for result in results {

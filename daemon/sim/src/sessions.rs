@@ -15,7 +15,7 @@ const TOGETHER_MAX: usize = 16;
 /// A command that is not committed within this time is proposed again.
 const WRITE_LIMIT: Duration = Duration::from_secs(2);
 
-/// Runs as long as this life of the node.
+/// Runs as long as this incarnation of the node.
 pub(crate) async fn keep(network: Network, (id, life): (u64, u64), raft: Raft, machine: Machine) {
     while network.lives(id, life) {
         sleep(LOOK).await;

@@ -129,7 +129,7 @@ async fn pass_by(clients: Clients, seed: u64) {
     clients.left.fetch_sub(1, Ordering::SeqCst);
 }
 
-/// Writes as konsuld does: the command carries the index up to which the node knew the rights.
+/// Writes as konsuld does: the command carries the index up to which the node knew the permissions.
 async fn write(clients: &Clients, node: &Running, token: u64) -> bool {
     let Ok(view) = node.machine.view() else { return false };
     let holder = view.acl_holder(Some(&secret(token)), "dc1").ok().flatten();

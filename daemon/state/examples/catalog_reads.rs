@@ -20,7 +20,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut options = EnvOpenOptions::new().read_txn_without_tls();
     options.map_size(4 << 30).max_dbs(64);
     #[expect(unsafe_code, reason = "heed cannot know that no other process maps the file")]
-    // SAFETY: this program created the directory. No other process or environment maps these files, and they are not read
+    // SAFETY: this binary created the directory. No other process or environment maps these files, and they are not read
     // after the machine has stopped.
     let env = unsafe { options.flags(EnvFlags::NO_SYNC).open(dir.path()) }?;
     let store = Store::open(env)?;

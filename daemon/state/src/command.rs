@@ -29,10 +29,10 @@ macro_rules! commands {
             /// Encoded commands of several clients that share one log entry, and therefore one index. They are applied in order, and each
             /// has the same effect as alone. The outcome is [`Outcome::Group`].
             Group(Vec<&'a [u8]>),
-            /// A command of a client whose rights were checked. Its outcome is [`Outcome::Outdated`] if rights were revoked after the
-            /// check, else the outcome of the contained command.
+            /// A command of a client whose permissions were checked. Its outcome is [`Outcome::Outdated`] if permissions were revoked after
+            /// the check, else the outcome of the contained command.
             RightsChecked {
-                /// The index up to which the checking node knew every revocation of rights.
+                /// The index up to which the checking node knew every revocation of permissions.
                 known: u64,
                 /// The author of the command; `None`: the entry was written before cluster version 4.
                 by: Option<By<'a>>,
@@ -132,7 +132,7 @@ macro_rules! commands {
 }
 
 // A number is never reused, and a new command gets the one after the highest. Entries with times and groups have the numbers 21 and 20,
-// commands with checked rights 31 and 34.
+// commands with checked permissions 31 and 34.
 commands! {
     /// One write of a key.
     1 => Kv(KvWrite<'a>), adds_data: KvWrite::adds_data;
@@ -197,7 +197,7 @@ impl<'a> Command<'a> {
         Ok(command)
     }
 
-    /// Whether this is a transaction, with or without checked rights.
+    /// Whether this is a transaction, with or without checked permissions.
     pub(crate) fn is_txn(&self) -> bool {
         match self {
             Command::Txn(_) => true,
@@ -213,8 +213,8 @@ pub fn grows_state(command: &[u8]) -> bool {
     Command::decode(command).map_or(true, |command| command.adds_data())
 }
 
-/// Whether an encoded command contains a change by a client whose rights no node has checked. Only nodes of the first release with access
-/// control propose such commands, as long as they do not know that it is on. Newer nodes put each change of a client into
+/// Whether an encoded command contains a change by a client whose permissions no node has checked. Only nodes of the first release with
+/// access control propose such commands, as long as they do not know that it is on. Newer nodes put each change of a client into
 /// [`Command::RightsChecked`], so a new command needs no line here.
 pub fn is_unjudged(command: &[u8]) -> bool {
     match Command::decode(command) {

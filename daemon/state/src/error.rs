@@ -62,12 +62,12 @@ pub enum StateError {
 }
 
 impl StateError {
-    /// Whether all places for readers were taken. They become free when slow clients lose their answers.
+    /// Whether all slots for readers were taken. They become free when slow clients lose their responses.
     pub fn is_for_want_of_readers(&self) -> bool {
         matches!(self, StateError::Begin { source: heed::Error::Mdb(heed::MdbError::ReadersFull), .. })
     }
 
-    /// Whether a newer version of the program could read the data. In this case the data is not damaged.
+    /// Whether a newer version of the binary could read the data. In this case the data is not damaged.
     pub fn is_of_a_newer_version(&self) -> bool {
         match self {
             StateError::Format { found, known } => found > known,

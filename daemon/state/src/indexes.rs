@@ -11,7 +11,7 @@ use heed::RoTxn;
 
 /// The record format with the indexes of `kv` and `tombstones` and the floor.
 const KEYS_ONLY: u8 = 1;
-/// The record format that also contains the indexes of other tables, after those of [`KEYS_ONLY`]. Earlier programs know only
+/// The record format that also contains the indexes of other tables, after those of [`KEYS_ONLY`]. Earlier binaries know only
 /// [`KEYS_ONLY`], so a command may set the index of another table only from a cluster version on that every member supports.
 const ALL_TABLES: u8 = 2;
 

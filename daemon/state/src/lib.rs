@@ -4,7 +4,7 @@
 //!
 //! A [`Store`] is the set of tables in one LMDB environment. One [`Batch`] is one write transaction: it applies every command
 //! of a commit batch, stores the caller's replication position with the data, and makes everything visible at
-//! once. A [`View`] is one read transaction, and all data that is read from it belongs to the same moment.
+//! once. A [`View`] is one read transaction, and all data that is read from it belongs to the same point in time.
 
 #![warn(missing_docs)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "tests"))]

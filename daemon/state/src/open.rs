@@ -1,4 +1,4 @@
-//! Opens a store: creates missing tables, and refuses the data of a newer program.
+//! Opens a store: creates missing tables, and refuses the data of a newer binary.
 
 use crate::checksum::Root;
 use crate::schema::{FORMAT, SM, TABLES, Tables, check_format, sm};

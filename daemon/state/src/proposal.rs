@@ -41,7 +41,7 @@ pub trait Proposal: Encode {
         encode_command(Self::NUMBER, self, out);
     }
 
-    /// Converts the answer of the log to an outcome of this command. An outcome of another command is an error.
+    /// Converts the response of the log to an outcome of this command. An outcome of another command is an error.
     fn outcome(answer: Outcome) -> Result<Self::Outcome, NotApplied>;
 }
 
@@ -85,7 +85,7 @@ pub enum NotApplied {
     /// The state machine refused the command. The text contains the reason and what to do.
     #[error("{0}")]
     Refused(String),
-    /// This command cannot have the received outcome, so the leader runs a different version of the program.
+    /// This command cannot have the received outcome, so the leader runs a different version of the binary.
     #[error("the leader answered {0:?}, which is not an outcome of this command")]
     Unexpected(Outcome),
 }

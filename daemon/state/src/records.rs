@@ -148,7 +148,7 @@ impl<'s> Loader<'s> {
     }
 }
 
-/// Checks that this version of the program can read the record.
+/// Checks that this version of the binary can read the record.
 fn check_value(id: TableId, record: &Record<'_>) -> Result<(), DecodeError> {
     match id {
         KV => kv::history::check_record(record.value),

@@ -85,7 +85,8 @@ impl Encode for EndHolders<'_> {
     fn put(&self, to: &mut Writer) {
         let ending = |id: &[u8; 16]| {
             let end = SessionWrite::End { id: *id, is_expired: false };
-            // The node checked the right to restore, which includes this. Leaders refuse changes of sessions without a check of rights.
+            // The node checked the permission to restore, which includes this. Leaders refuse changes of sessions without a check of
+            // permissions.
             encoded_command(&RightsChecked { known: Index::new(u64::MAX), by: None, proposal: &end })
         };
         self.holders.iter().map(ending).chain([encoded_command(self.step)]).collect::<Vec<_>>().put(to);

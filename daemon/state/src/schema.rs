@@ -80,7 +80,7 @@ tables! {
     /// Access tokens, by accessor. The index of this table is that of the newest change of access control.
     ACL_TOKENS = 27, "acl_tokens";
     /// The accessors of tokens, by SHA-256 of the secret. The index of this table is that of the newest change that may have revoked
-    /// rights.
+    /// permissions.
     ACL_SECRETS = 28, "acl_secrets";
     /// Policies, by id.
     ACL_POLICIES = 29, "acl_policies";
@@ -144,7 +144,7 @@ impl Tables {
     }
 }
 
-/// Checks that this version of the program can read a store with this format record.
+/// Checks that this version of the binary can read a store with this format record.
 pub(crate) fn check_format(record: &[u8]) -> Result<(), StateError> {
     let found = Reader::new(record).u64("format").map_err(|e| SM.damaged(e))?;
     if found == u64::from(FORMAT) { Ok(()) } else { Err(StateError::Format { found, known: u64::from(FORMAT) }) }

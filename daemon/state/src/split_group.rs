@@ -86,7 +86,7 @@ mod tests {
         let encoded = commands.iter().map(|command| {
             let (mut plain, mut judged) = (Vec::new(), Vec::new());
             command.encode(&mut plain);
-            // Every second command is in the form for checked rights, as clients send them.
+            // Every second command is in the form for checked permissions, as clients send them.
             Command::RightsChecked { known: 7, by: None, command: &plain }.encode(&mut judged);
             [plain, judged]
         });

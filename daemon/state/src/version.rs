@@ -7,12 +7,12 @@
 //! | 3 | the times of each command ([`crate::Times`]), locks, sessions, hosts, services and checks |
 //! | 4 | agents ([`crate::JoinRole::Agent`], [`crate::RemoveAgent`]), and the authors of changes ([`crate::By`]) |
 //!
-//! Since version 3 a node may keep its log in segment files, which no older program can read. Messages between members follow the cluster
+//! Since version 3 a node may keep its log in segment files, which no older binary can read. Messages between members follow the cluster
 //! version as well: since version 2 a leader may report that it is cut off.
 //!
-//! A program supports a range of cluster versions. At each version it writes only formats that the oldest program of this version can
+//! A binary supports a range of cluster versions. At each version it writes only formats that the oldest binary of this version can
 //! read. Only an operator raises the version, and only when every member supports the next one. The version is never lowered, because
-//! older programs could then read formats that they do not support.
+//! older binaries could then read formats that they do not support.
 
 use crate::codec::{DecodeError, Reader};
 use crate::fields::{encoded, fields};
@@ -21,9 +21,9 @@ use crate::schema::{SM, sm};
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError, View};
 
-/// The oldest cluster version that this program supports.
+/// The oldest cluster version that this binary supports.
 pub const VERSION_MIN: u32 = 1;
-/// The newest cluster version that this program supports. A new cluster begins with it.
+/// The newest cluster version that this binary supports. A new cluster begins with it.
 pub const VERSION_MAX: u32 = 4;
 
 /// The first cluster version whose log may contain check points.
@@ -41,7 +41,7 @@ pub const VERSION_OF_SESSIONS: u32 = 3;
 /// The first cluster version with agents (hosts that use the cluster without being members), and with a history of keys.
 pub const VERSION_OF_AGENTS: u32 = 4;
 
-/// Returns a description of the features that this version enables; `None`: it is the first version, or this program does not know it.
+/// Returns a description of the features that this version enables; `None`: it is the first version, or this binary does not know it.
 pub fn version_brings(version: u32) -> Option<&'static str> {
     match version {
         VERSION_OF_CHECK_POINTS => Some(
@@ -94,7 +94,7 @@ pub(crate) fn current(w: &Writes<'_>) -> Result<u32, StateError> {
     read(w.tables.at(SM).get(&w.txn, sm::CLUSTER_VERSION)?)
 }
 
-/// Checks that this program supports a cluster of this version.
+/// Checks that this binary supports a cluster of this version.
 pub(crate) fn check(version: u32) -> Result<(), StateError> {
     if version <= VERSION_MAX {
         return Ok(());

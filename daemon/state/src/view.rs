@@ -1,4 +1,4 @@
-//! Reads the store. All data that is read from one [`View`] belongs to the same moment.
+//! Reads the store. All data that is read from one [`View`] belongs to the same point in time.
 
 use crate::codec::DecodeError;
 use crate::schema::{SM, TABLES, Tables, sm};
@@ -6,7 +6,7 @@ use crate::store::Store;
 use crate::{Index, StateError};
 use heed::{RoTxn, WithoutTls};
 
-/// A read transaction: the state of the store at one moment.
+/// A read transaction: the state of the store at one point in time.
 pub struct View {
     pub(crate) store: Store,
     pub(crate) txn: RoTxn<'static, WithoutTls>,

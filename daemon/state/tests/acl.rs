@@ -1,4 +1,4 @@
-//! Access control: the rights of tokens, policies and roles, and commands that are refused after a revocation of rights.
+//! Access control: the permissions of tokens, policies and roles, and commands that are refused after a revocation of permissions.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -80,7 +80,7 @@ fn a_token_is_worth_its_policies_roles_and_identities() {
     assert!(log.allows(1, Node, "n1", Read) && !log.allows(1, Node, "n8", Write), "the host is of another datacenter");
     // Rows 49 and 51 of the truth table.
     log.token(2, AclToken { roles: vec![[5; 16]], policies: vec![[2; 16]], ..AclToken::default() });
-    assert!(!log.allows(2, Key, "app/a", Read) && log.allows(1, Key, "app/a", Write), "each has rights of its own");
+    assert!(!log.allows(2, Key, "app/a", Read) && log.allows(1, Key, "app/a", Write), "each has its own permissions");
     log.token(3, AclToken { policies: vec![MANAGEMENT], ..AclToken::default() });
     assert!(log.allows(3, Acl, "", Write) && log.allows(3, Key, "", Write));
     // Row 52.

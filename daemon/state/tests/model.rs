@@ -1,4 +1,4 @@
-//! Compares the state machine with a simple model: the same commands must give the same answers, entries and indexes.
+//! Compares the state machine with a simple model: the same commands must give the same responses, entries and indexes.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -262,7 +262,7 @@ impl Model {
     }
 }
 
-/// The data that readers saw at one moment: the content and the index of each key and prefix.
+/// The data that readers saw at one point in time: the content and the index of each key and prefix.
 struct Seen {
     keys: Vec<(Option<Entry>, u64)>,
     lists: Vec<(BTreeMap<Vec<u8>, Entry>, u64)>,
@@ -418,7 +418,7 @@ impl Run {
         }
     }
 
-    /// Applies one command, and checks the answer, the content, the indexes and the changes.
+    /// Applies one command, and checks the response, the content, the indexes and the changes.
     fn apply(&mut self, command: &Command<'_>, expected: impl FnOnce(&mut Model, u64) -> Outcome) {
         self.index += 1;
         self.log.push((self.index, encoded(command)));

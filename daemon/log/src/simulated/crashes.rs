@@ -5,7 +5,7 @@ use rand::RngExt;
 
 /// Crashes in the normal run of the tests; `KONSUL_LOG_CRASHES` asks for more.
 const CRASHES: u64 = 4_000;
-/// In one life of a log, one after the other.
+/// In one incarnation of a log, one after the other.
 const CRASHES_IN_A_ROW: u64 = 20;
 
 /// Runs one history until its last crash; what was wrong, if anything.

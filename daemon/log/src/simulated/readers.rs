@@ -60,7 +60,7 @@ fn the_first_entry_within_a_number_of_bytes_is_found() {
     }
     let first = |bytes| running.log.first_within(bytes);
     assert_eq!((first(u64::MAX), first(0)), (0, 100));
-    // A reader's mark is set every 16 KiB, so the answer is at most that much lower than what was asked for.
+    // A reader's mark is set every 16 KiB, so the response is at most that much lower than what was asked for.
     let half = first(50 * 1016);
     assert!((49..=67).contains(&half), "{half}");
 }

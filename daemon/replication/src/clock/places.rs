@@ -1,4 +1,4 @@
-//! Counts what clients have open, for example connections, so that no client takes the places of the others.
+//! Counts what clients have open, for example connections, so that no client takes the slots of the others.
 
 use konsul_api::sync::lock;
 use std::collections::HashMap;
@@ -6,14 +6,14 @@ use std::fmt;
 use std::hash::Hash;
 use std::sync::{Arc, Mutex};
 
-/// The taken places of each client. Only clients that have one are remembered.
+/// The taken slots of each client. Only clients that have one are remembered.
 pub struct Places<K> {
     all_max: usize,
     each_max: usize,
     taken: Mutex<HashMap<K, usize>>,
 }
 
-/// One taken place, which becomes free on drop.
+/// One taken slot, which becomes free on drop.
 pub struct Place<K: Eq + Hash> {
     places: Arc<Places<K>>,
     client: K,
@@ -26,7 +26,7 @@ impl<K> Places<K> {
 }
 
 impl<K: Eq + Hash + Clone> Places<K> {
-    /// Returns `None` if the client has as many places as it may have, or if all are taken.
+    /// Returns `None` if the client has as many slots as it may have, or if all are taken.
     pub fn enter(self: &Arc<Places<K>>, client: K) -> Option<Place<K>> {
         let mut taken = lock(&self.taken);
         let all: usize = taken.values().sum();

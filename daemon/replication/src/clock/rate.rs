@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// Addresses with a bucket of their own. While so many ask, large networks have one in common.
 const ADDRESSES_MAX: usize = 65_536;
-/// Questions between two looks at how many there are.
+/// Requests between two checks of how many there are.
 const LOOK: u32 = 1024;
 
 /// How often one address may ask.

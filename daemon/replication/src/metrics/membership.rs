@@ -8,7 +8,7 @@ use prometheus_client::registry::Registry;
 #[derive(Debug, Clone)]
 pub struct MembershipMetrics {
     pub version: Gauge,
-    /// The newest version that this program understands.
+    /// The newest version that this binary understands.
     pub version_of_program: Gauge,
     /// Tokens that still admit nodes.
     pub join_tokens: Gauge,

@@ -17,7 +17,7 @@ pub struct PeerMetrics {
     pub calls_in_flight: Gauge,
     pub snapshot_sent_bytes: Counter,
     pub snapshot_received_bytes: Counter,
-    /// From a heartbeat to its answer.
+    /// From a heartbeat to its response.
     pub rtt_seconds: Histograms<PeerLabel>,
     pub snapshots: SnapshotMetrics,
 }

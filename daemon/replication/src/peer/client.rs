@@ -1,7 +1,7 @@
 //! Sends Raft's requests to one node: implements openraft's network traits on top of peer connections.
 //!
 //! Each purpose has a connection of its own, so neither a large append nor a snapshot delays a heartbeat or a vote.
-//! A node that cannot be reached is reported as `Unreachable`; no answer is ever assumed. For a pre-vote that means "no vote".
+//! A node that cannot be reached is reported as `Unreachable`; no response is ever assumed. For a pre-vote that means "no vote".
 
 use super::codec::{self, SnapshotBegin};
 use super::disk_state::DiskState;
@@ -189,7 +189,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 let mut request = requests.next().await?;
                 if request.entries.is_empty() {
                     tokio::select! {
-                        // The answer to this request also answers the one before.
+                        // The response to this request also answers the one before.
                         next = requests.next() => request = next.unwrap_or(request),
                         () = pool.commit_is_urgent() => {}
                         () = tokio::time::sleep(wait) => {}

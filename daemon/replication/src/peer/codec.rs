@@ -1,4 +1,4 @@
-//! Encodes the payloads of the peer protocol: Raft's requests and answers in our own format, each with a version in front.
+//! Encodes the payloads of the peer protocol: Raft's requests and responses in our own format, each with a version in front.
 //!
 //! openraft's error types are not sent: an error is a text in a `Failed` frame.
 

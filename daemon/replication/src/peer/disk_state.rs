@@ -2,7 +2,7 @@
 //!
 //! A disk never goes back by itself. The vote only rises, and entries that a node acknowledged to a leader stay in its log until
 //! it accepts a newer leader, which raises the vote first. A state that another node saw earlier is therefore never greater
-//! than the current state, in the order of [`DiskState`]: by the vote, then by the log. If it is greater, the disk was put back
+//! than the current state, in the order of [`DiskState`]: by the vote, then by the log. If it is greater, the disk was rolled back
 //! to an older state, and the node lost entries or votes that other nodes count on.
 //!
 //! A log that a newer leader truncated is not a loss, because the vote is higher then. A slow node is not a loss either: only

@@ -1,11 +1,11 @@
-//! Remembers how far the disks of the other members were, to detect a disk that was put back to an older state (see
+//! Remembers how far the disks of the other members were, to detect a disk that was rolled back to an older state (see
 //! `disk_state` for what that means).
 //!
 //! Each node remembers the highest state that it saw of every other disk: a leader from the acknowledgements of followers, a
 //! candidate from votes, and a follower from what the leader reports of all members. In each handshake, a node tells the other
 //! one the state that it remembers of it. The other node compares that with its own disk. Only that node can do so reliably:
 //! it may acknowledge more entries between the two messages of a handshake, so only a state that it reads afterwards is
-//! certainly not older. The connecting node compares as well: the state in the answer with what it remembered before it
+//! certainly not older. The connecting node compares as well: the state in the response with what it remembered before it
 //! connected.
 //!
 //! A greeting also says where the log of the sender begins. A follower whose log ends before knows from the first contact with its
@@ -34,9 +34,9 @@ pub struct Disks {
 struct Shared {
     own: OnceLock<ReadOwn>,
     members: Mutex<Members>,
-    /// Whether the disk of this node was put back. An atomic, because every request reads it.
+    /// Whether the disk of this node was rolled back. An atomic, because every request reads it.
     is_own_put_back: AtomicBool,
-    /// The reason why the disk of this node counts as put back.
+    /// The reason why the disk of this node counts as rolled back.
     own_put_back: watch::Sender<Option<String>>,
     /// Index of the last log entry that this node can no longer send.
     purged: AtomicU64,
@@ -101,7 +101,7 @@ impl Disks {
     }
 
     /// Sets the voters without which there is no majority, whatever their disks hold: the two voters of a cluster of two. The other
-    /// voter has every committed entry. If the disk of one was put back, it is therefore brought up to date in place, and is not
+    /// voter has every committed entry. If the disk of one was rolled back, it is therefore brought up to date in place, and is not
     /// told to join again as a new member.
     pub fn set_indispensable(&self, voters: BTreeSet<u64>) {
         self.lock().indispensable = Some(voters);
@@ -112,7 +112,7 @@ impl Disks {
         self.lock().indispensable.as_ref().is_some_and(|voters| voters.contains(&node_id))
     }
 
-    /// Returns the members whose disks were put back.
+    /// Returns the members whose disks were rolled back.
     pub fn put_back(&self) -> BTreeSet<u64> {
         self.lock().put_back.clone()
     }
@@ -126,7 +126,7 @@ impl Disks {
 
     /// Adds to a greeting the disk states that the member needs to know. An indispensable node does not learn that its disk was put
     /// back: it would stop taking part, and the other voter would never have a majority again. This node decides that, because the
-    /// membership on a disk that was put back is out of date.
+    /// membership on a disk that was rolled back is out of date.
     pub(super) fn greet(&self, node_id: u64, greeting: &mut Greeting) {
         let members = self.lock();
         let can_be_missed = members.indispensable.as_ref().is_some_and(|voters| !voters.contains(&node_id));
@@ -137,9 +137,9 @@ impl Disks {
     }
 
     /// Compares a member's greeting with `before`, the state of its disk that was seen before this node connected. Returns whether
-    /// the disk was put back.
+    /// the disk was rolled back.
     pub(super) fn is_put_back(&self, node_id: u64, before: Option<DiskState>, greeting: &Greeting) -> bool {
-        // Earlier programs do not send their disk state.
+        // Earlier binaries do not send their disk state.
         let Some(now) = greeting.disk else { return false };
         let is_less = before.is_some_and(|before| now < before);
         let mut members = self.lock();
@@ -151,7 +151,7 @@ impl Disks {
         is_less
     }
 
-    /// Compares this node's disk with a state that another node saw earlier. Returns whether this disk was put back at any time.
+    /// Compares this node's disk with a state that another node saw earlier. Returns whether this disk was rolled back at any time.
     pub fn compare_own(&self, by: &str, seen: Option<DiskState>) -> bool {
         if let (Some(seen), Some(now)) = (seen, self.own())
             && now < seen
@@ -185,7 +185,7 @@ impl Disks {
         self.shared.needs_snapshot_to.load(Ordering::SeqCst)
     }
 
-    /// Records that the disk of this node was put back to an older state, and how that was detected.
+    /// Records that the disk of this node was rolled back to an older state, and how that was detected.
     pub fn own_is_put_back(&self, how: String) {
         self.shared.own_put_back.send_if_modified(|why| {
             let is_new = why.is_none();
@@ -199,12 +199,12 @@ impl Disks {
         self.shared.is_own_put_back.load(Ordering::SeqCst)
     }
 
-    /// Returns how it was detected that the disk of this node was put back; `None`: it was not.
+    /// Returns how it was detected that the disk of this node was rolled back; `None`: it was not.
     pub fn why_own_put_back(&self) -> Option<String> {
         if self.is_own_put_back() { self.shared.own_put_back.borrow().clone() } else { None }
     }
 
-    /// Waits until the disk of this node is found to have been put back. Returns how that was detected.
+    /// Waits until the disk of this node is found to have been rolled back. Returns how that was detected.
     pub async fn until_own_put_back(&self) -> String {
         let mut changes = self.shared.own_put_back.subscribe();
         let why = changes.wait_for(Option::is_some).await.map(|why| why.clone());

@@ -1,4 +1,4 @@
-//! The request of a node that has no certificate yet: one connection, one request, one answer.
+//! The request of a node that has no certificate yet: one connection, one request, one response.
 //!
 //! The request is created after the TLS handshake, because its proof is bound to this connection (by the TLS exporter): the
 //! same bytes are worthless on another connection. This module does not interpret request and answer.
@@ -18,11 +18,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 /// Longest frame with a request: it adds a kind and an id.
 pub(super) const REQUEST_FRAME_BYTES_MAX: usize = REQUEST_BYTES_MAX + 11;
-/// Longest answer: a few certificates and addresses.
+/// Longest response: a few certificates and addresses.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// A request that got no answer.
+/// A request that got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum EnrolError {
     /// Nothing was sent.
@@ -58,13 +58,13 @@ pub enum EnrolError {
     TimedOut { address: SocketAddr, waited_ms: u128 },
 }
 
-/// An answer, and the connection that it came over.
+/// A response, and the connection that it came over.
 #[derive(Debug, Clone)]
 pub struct Enrolled {
     pub answer: Bytes,
-    /// The exporter of the connection. Proofs in the answer are bound to it.
+    /// The exporter of the connection. Proofs in the response are bound to it.
     pub exporter: [u8; 32],
-    /// Identity in the server's certificate. It is verified if an authority was pinned, and only claimed otherwise.
+    /// Identity in the server's certificate. It is verified if a CA was pinned, and only claimed otherwise.
     pub server: Option<Certified>,
     pub address: SocketAddr,
 }

@@ -190,7 +190,7 @@ pub(super) struct Dialer {
     /// Limits the log lines about nodes that were not reached.
     pub(super) unreached: Arc<Quiet>,
     pub(super) disks: Disks,
-    /// The patience of this node with elections; empty until it is a member.
+    /// The election grace period of this node; empty until it is a member.
     pub(super) patience: Arc<OnceLock<Patience>>,
 }
 
@@ -267,8 +267,8 @@ impl Dialer {
         timeout(HANDSHAKE_TIMEOUT, hands).await.map_err(|_| ConnectError::HandshakeTimedOut { address })?
     }
 
-    /// Compares the disk states of both nodes. A leader or candidate must not rely on a disk that was put back, and a node with such a disk
-    /// must be neither.
+    /// Compares the disk states of both nodes. A leader or candidate must not rely on a disk that was rolled back, and a node with such a
+    /// disk must be neither.
     fn compare_disks(
         &self,
         peer: &PeerIdentity,
@@ -382,12 +382,12 @@ fn check_name(certified: Option<&Certified>, claimed: Option<&str>) -> Result<()
     }
 }
 
-/// Returns whether the certificate is one of the cluster's own authority for this member. That proves the identity, whatever the name.
+/// Returns whether the certificate is one of the cluster's own CA for this member. That proves the identity, whatever the name.
 fn carries_id(certified: Option<&Certified>, cluster_id: [u8; 16], node_id: u64) -> bool {
     node_id != 0 && certified.and_then(|certified| certified.member) == Some(MemberId { cluster_id, node_id })
 }
 
-/// Checks that a certificate of the cluster's own authority belongs to the claimed member.
+/// Checks that a certificate of the cluster's own CA belongs to the claimed member.
 fn check_member(certified: Option<&Certified>, cluster_id: [u8; 16], node_id: u64) -> Result<(), HandshakeError> {
     let claimed = MemberId { cluster_id, node_id };
     match certified.and_then(|certified| certified.member) {

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-/// With this many overdue answers the connection is replaced, even if TCP considers it healthy.
+/// With this many overdue responses the connection is replaced, even if TCP considers it healthy.
 const OVERDUE_MAX: u64 = 64;
 /// How often a heartbeat is repeated while it has no response. That covers one lease.
 const REPEATS_MAX: u64 = 4;
@@ -60,7 +60,7 @@ struct Open {
     writing: bool,
 }
 
-/// The reason why a request got no answer.
+/// The reason why a request got no response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LinkError {
     #[error("not connected")]
@@ -92,8 +92,8 @@ impl Link {
         &self.target
     }
 
-    /// Sends the request and waits for its answer. If a reused connection turns out to be dead, it is replaced and the request is sent once
-    /// more: Raft's requests may arrive twice. The future may be dropped at any time.
+    /// Sends the request and waits for its response. If a reused connection turns out to be dead, it is replaced and the request is sent
+    /// once more: Raft's requests may arrive twice. The future may be dropped at any time.
     pub(super) async fn call(
         &mut self,
         kind: Kind,
@@ -119,7 +119,7 @@ impl Link {
             let open = self.open(start, deadline).await?;
             match open.exchange(kind, &mut payload, interval, start..deadline).await {
                 Ok(answer) => return answer_of(answer),
-                // The connection itself is sound: a late answer is skipped when it arrives.
+                // The connection itself is sound: a late response is skipped when it arrives.
                 Err(error @ (LinkError::TimedOut { .. } | LinkError::TooLong(_))) => return Err(error),
                 Err(error) => {
                     self.state = State::Idle;

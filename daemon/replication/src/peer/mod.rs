@@ -111,12 +111,12 @@ pub trait PeerHandler: Send + Sync + 'static {
     /// Returns whether a node without a certificate at this address may ask to join. Called before any costly step.
     fn may_enrol(&self, from: IpAddr) -> bool;
 
-    /// Returns the runtime that serves hosts without a server, beginning with their handshake.
+    /// Returns the runtime that serves agents, beginning with their handshake.
     fn agent_runtime(&self) -> Handle {
         Handle::current()
     }
 
-    /// Takes over the connection of a host without a server.
+    /// Takes over the connection of an agent.
     fn agent(&self, connection: AgentConnection) {
         drop(connection);
     }

@@ -1,6 +1,6 @@
 //! Sends many requests at once over one connection to one node. If a request fails, the caller learns whether it can have arrived.
 //!
-//! A request is queued, then written, then answered. Once it is written, its outcome is unknown until the answer arrives. An
+//! A request is queued, then written, then answered. Once it is written, its outcome is unknown until the response arrives. An
 //! atomic flag decides whether the writer or a caller that gives up comes first: a request given up while it is queued is never sent.
 
 use super::frame::{self, FrameError};
@@ -32,7 +32,7 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 /// How often a connection that takes no more requests is checked for unanswered ones.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The reason why a request got no answer.
+/// The reason why a request got no response.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CallError {
     /// The request never reached the peer. It may be sent again, also to another node.
@@ -64,7 +64,7 @@ pub enum NotSentReason {
     Closed,
 }
 
-/// The reason why a request that was sent got no answer.
+/// The reason why a request that was sent got no response.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum LostReason {
     #[error("{0}")]
@@ -146,7 +146,8 @@ impl Mux {
         self.target == *target && !self.queue.is_closed()
     }
 
-    /// Sends the request and waits for its answer. If the future is dropped, the request may still be sent, and its answer is discarded.
+    /// Sends the request and waits for its response. If the future is dropped, the request may still be sent, and its response is
+    /// discarded.
     pub(super) async fn call(&self, request: Bytes, start: Instant, deadline: Instant) -> Result<Bytes, CallError> {
         if request.len() > REQUEST_BYTES_MAX {
             return Err(self.failed(Failure::NotSent(NotSentReason::TooLong { bytes: request.len() })));
@@ -182,7 +183,7 @@ impl Mux {
     }
 }
 
-/// A caller that waits for an answer. Dropping this removes its request from the pending ones.
+/// A caller that waits for a response. Dropping this removes its request from the pending ones.
 struct Waiting<'a> {
     id: u64,
     settled: Arc<AtomicBool>,
@@ -293,7 +294,7 @@ fn put_call(out: &mut Vec<u8>, call: Call, pending: &Pending) {
     put.expect("its length was checked before it was queued");
 }
 
-/// Passes answers to their callers. Returns the reason why it ended.
+/// Passes responses to their callers. Returns the reason why it ended.
 async fn read_answers(read: &mut FrameReader, pending: &Pending) -> String {
     loop {
         let frame = match read.next().await {

@@ -312,7 +312,7 @@ impl Pool {
         if cut_off { LeaderStanding::CutOff } else { LeaderStanding::Acknowledged }
     }
 
-    /// Withholds the pre-votes of this node while it is patient with an election.
+    /// Withholds the pre-votes of this node while it waits for an election.
     pub fn set_patience(&self, patience: Patience) {
         assert!(self.shared.dialer.patience.set(patience).is_ok(), "a node has one log");
     }

@@ -59,7 +59,7 @@ pub(super) enum Kind {
     SnapshotBegin,
     SnapshotData,
     SnapshotEnd,
-    /// The answer to the request with the same id.
+    /// The response to the request with the same id.
     Answer,
     /// The request with the same id failed. The payload is a message for operators.
     Failed,

@@ -39,24 +39,24 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const IN_FLIGHT_MAX: usize = 4096;
 /// Total size of these requests, in units of 1 KiB.
 const IN_FLIGHT_KIB_MAX: u32 = 64 << 10;
-/// Connections without a certificate at a time, so that unknown clients cannot take the places of members.
+/// Connections without a certificate at a time, so that unknown clients cannot take the slots of members.
 const JOINERS_MAX: usize = 16;
 /// Connections from one address whose handshake is not complete, so that a host that connects and sends nothing cannot keep the members out.
 /// A member opens four or five connections at once, and a few members may share an address.
 const STRANGERS_MAX: usize = 32;
-/// A new connection takes none of these places while it is silent for this time. Hosts that share an address often share their processors,
+/// A new connection takes none of these slots while it is silent for this time. Hosts that share an address often share their processors,
 /// too, and then many of them connect long before they send.
 const SILENT_S: usize = 1;
 const TOO_MANY_STRANGERS: &str = "too many connections from that address whose handshake is not done";
-/// Handshakes of hosts without a server, in all and from one address. They have places of their own, because thousands of hosts connect when a
+/// Handshakes of agents, in all and from one address. They have slots of their own, because thousands of hosts connect when a
 /// server stops, just when the members need new connections. All of these handshakes end well within the second that a host waits.
 pub const AGENT_HANDSHAKES_MAX: usize = 512;
 const AGENT_HANDSHAKES_PER_ADDRESS_MAX: usize = 128;
 /// How often the connected nodes are checked for removed ones.
 const LOOK: Duration = Duration::from_millis(500);
-/// Time limit for the request of a node without a certificate: its answer needs a log entry and a membership change.
+/// Time limit for the request of a node without a certificate: its response needs a log entry and a membership change.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Answers are combined into one write up to this size.
+/// Responses are combined into one write up to this size.
 const COALESCE_BYTES: usize = 256 << 10;
 
 /// Limits of the peer listener.
@@ -210,15 +210,15 @@ struct Connection<H> {
     stop: CancellationToken,
 }
 
-/// The places that a connection takes.
+/// The slots that a connection takes.
 struct Taken {
-    /// Among all connections; `None`: it is of a host without a server, and the handler limits those.
+    /// Among all connections; `None`: it is of an agent, and the handler limits those.
     slot: Option<OwnedSemaphorePermit>,
     /// Among the unfinished handshakes.
     handshake: Place<IpAddr>,
 }
 
-/// An accepted client: a peer and its purpose, a node that wants to join, or a host without a server.
+/// An accepted client: a peer and its purpose, a node that wants to join, or an agent.
 enum Admitted {
     Peer(Wire, Purpose, PeerIdentity),
     Joiner(Wire, [u8; 32], OwnedSemaphorePermit),
@@ -394,7 +394,7 @@ impl<H: PeerHandler> Connection<H> {
         })
     }
 
-    /// Serves requests concurrently, and sends each answer as soon as it is ready.
+    /// Serves requests concurrently, and sends each response as soon as it is ready.
     async fn at_once(&self, wire: Wire, peer: &PeerIdentity) -> Result<(), ConnectionError> {
         let (mut requests, write) = wire.split();
         let (answers, queue) = mpsc::channel(IN_FLIGHT_MAX);
@@ -407,7 +407,7 @@ impl<H: PeerHandler> Connection<H> {
                 () = self.stop.cancelled() => break,
                 Some(written) = writer.join_next() => return written_of(written),
                 Some(ended) = running.join_next(), if !running.is_empty() => {
-                    // The client waits for an answer that will never come. Closing the connection ends this wait.
+                    // The client waits for a response that will never come. Closing the connection ends this wait.
                     ended.map_err(|failed| ConnectionError::Task(failed.to_string()))?;
                     continue;
                 }
@@ -424,7 +424,7 @@ impl<H: PeerHandler> Connection<H> {
             let (handler, peer, answers) = (Arc::clone(&self.handler), peer.clone(), answers.clone());
             running.spawn(async move {
                 let answer = handler.forward(peer, request.payload).await;
-                // This fails if the connection is gone. Then no caller waits for the answer.
+                // This fails if the connection is gone. Then no caller waits for the response.
                 let _ = answers.send((request.id, answer)).await;
                 drop((place, counted));
             });
@@ -463,7 +463,7 @@ fn put_answer(out: &mut Vec<u8>, id: u64, answer: Result<Bytes, String>) {
     }
 }
 
-/// Writes answers. Ends when all senders are dropped and everything is written.
+/// Writes responses. Ends when all senders are dropped and everything is written.
 async fn write_answers(mut write: WriteHalf<Stream>, mut queue: mpsc::Receiver<(u64, Bytes)>) -> io::Result<()> {
     let mut out = Vec::new();
     while let Some((id, answer)) = queue.recv().await {

@@ -77,7 +77,7 @@ pub(super) async fn send(
     let (wire, _) = dialer.dial(target, Purpose::Snapshot).await.map_err(SendError::Connect)?;
     let (mut read, write) = wire.split();
     let progress = Progress::new("snapshot sending", target.label(), begin.len, &dialer.metrics.snapshot_sent_bytes);
-    // The answer is awaited from the start, because a receiver with a full disk reports that at once.
+    // The response is awaited from the start, because a receiver with a full disk reports that at once.
     let sent = tokio::select! {
         early = answer(&mut read, None) => return early,
         sent = send_file(write, &begin, path, progress, stall_max) => sent,
@@ -93,7 +93,7 @@ pub(super) async fn send(
     }
 }
 
-/// Waits for the answer; `silence_max` is the longest pause between frames. Cancel safe.
+/// Waits for the response; `silence_max` is the longest pause between frames. Cancel safe.
 async fn answer(read: &mut FrameReader, silence_max: Option<Duration>) -> Result<SnapshotResponse, SendError> {
     loop {
         let frame = match silence_max {

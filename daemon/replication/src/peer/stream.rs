@@ -65,11 +65,11 @@ pub(super) enum Incoming {
     Peer(Wire),
     /// A node without a certificate, which wants to join.
     Joiner { wire: Wire, exporter: [u8; 32] },
-    /// A host without a server.
+    /// An agent.
     Agent(Box<AgentConnection>),
 }
 
-/// A connection of a host without a server, which uses the HTTP API over it.
+/// A connection of an agent, which uses the HTTP API over it.
 #[derive(Debug)]
 pub struct AgentConnection {
     pub stream: tokio_rustls::server::TlsStream<TcpStream>,

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 /// Interval at which the leader sends the members its knowledge of their disks.
 const REPORT: Duration = Duration::from_secs(1);
-/// Time limit for the answer of a member.
+/// Time limit for the response of a member.
 const ANSWER: Duration = Duration::from_secs(2);
 /// A leader whose messages conflict for more leases than this relies on entries that this node lacks.
 const CONFLICT_LEASES: u32 = 4;
@@ -81,8 +81,8 @@ impl DiskMonitor {
         self.replica.watches().wake_all();
     }
 
-    /// Records the answer of this node to a message of the leader. A leader whose messages conflict again and again relies on entries that
-    /// this node acknowledged and no longer has. This also works with a leader of an earlier release, which sends nothing about disks.
+    /// Records the response of this node to a message of the leader. A leader whose messages conflict again and again relies on entries
+    /// that this node acknowledged and no longer has. This also works with a leader of an earlier release, which sends nothing about disks.
     pub(super) fn note_answer(&self, answer: &AppendEntriesResponse, has_entries: bool) {
         let Some(is_conflict) = lacks_entries(answer, has_entries) else { return };
         let Some(since) = self.replica.leadership.conflicts(is_conflict) else { return };
@@ -192,7 +192,7 @@ fn two_voters(membership: &Membership) -> BTreeSet<u64> {
     }
 }
 
-/// Returns whether an answer shows that the leader relies on entries that this node lacks. `None`: the answer shows nothing.
+/// Returns whether a response shows that the leader relies on entries that this node lacks. `None`: the response shows nothing.
 ///
 /// Each new leader searches for the last entry that it shares with this node. It does so with entries, and some of these messages conflict,
 /// in particular on a node that has just joined and has no log yet. A message without entries names the last entry that this node has

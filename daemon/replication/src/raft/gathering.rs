@@ -1,6 +1,6 @@
 //! Lets a round wait for the clients that took part in the last one.
 //!
-//! Waiting reads share a question to other members, and waiting writes share a log entry. A client that was answered often sends its next
+//! Waiting reads share a request to other members, and waiting writes share a log entry. A client that was answered often sends its next
 //! request at once. If the next round began with the first of these requests, the others would miss it. The clients would be divided among
 //! two small rounds that alternate, and each request would take the time of two rounds.
 

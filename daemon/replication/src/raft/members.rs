@@ -30,7 +30,7 @@ pub enum AskError {
     Unreadable { name: String, why: String },
 }
 
-/// Sends a request to another member. Returns the answer of its [`MemberService`].
+/// Sends a request to another member. Returns the response of its [`MemberService`].
 pub(super) async fn ask_member(
     replica: &Replica,
     peer: &Peer,

@@ -142,7 +142,7 @@ impl Consensus {
     /// Writes a command. Returns when the leader has committed and applied it. A follower forwards the command to the leader over the peer
     /// channel.
     ///
-    /// Dropping the future discards the answer, not the write: once the command was handed over, it is completed elsewhere.
+    /// Dropping the future discards the response, not the write: once the command was handed over, it is completed elsewhere.
     pub async fn propose<P: Proposal>(&self, proposal: &P) -> Result<Committed<P::Outcome>, ProposeError> {
         self.inner.proposer.propose(proposal).await
     }
@@ -239,7 +239,7 @@ impl Consensus {
         reach::reach(&self.inner.replica).await
     }
 
-    /// Sends a request to another member. Returns the answer of its [`MemberService`].
+    /// Sends a request to another member. Returns the response of its [`MemberService`].
     pub async fn ask_member(&self, peer: &Peer, request: &[u8], limit: Duration) -> Result<bytes::Bytes, AskError> {
         members::ask_member(&self.inner.replica, peer, request, limit).await
     }

@@ -9,14 +9,14 @@ use konsul_api::error::innermost;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Time limit for the answer of a member. It is longer than one attempt to connect, whose error is more informative.
+/// Time limit for the response of a member. It is longer than one attempt to connect, whose error is more informative.
 const REACH: Duration = Duration::from_millis(1_200);
 
 /// Returns whether each of the other members answers this node, by node id, with the reason if it does not. Asks all of them concurrently,
 /// over the connections between nodes: those prove which node answers, which an address of a member's HTTP API does not.
 pub(super) async fn reach(replica: &Replica) -> BTreeMap<u64, Result<(), String>> {
     let asked = replica.others().into_iter().map(|peer| async move {
-        // Any answer suffices. This request is cheap, and every released version supports it.
+        // Any response suffices. This request is cheap, and every released version supports it.
         let request = Bytes::from(Request::Report.encode());
         let answer = replica.pool.call(peer.id, &peer.info, request, REACH).await;
         (peer.id, answer.map(drop).map_err(|error| why_unreached(&error)))

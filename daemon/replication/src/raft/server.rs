@@ -43,7 +43,7 @@ impl PeerServer {
         self.undamaged()?;
         self.replica.meter().learn_committed(request.leader_commit.map_or(0, |id| id.index));
         if !request.entries.is_empty() && self.replica.space.is_critical() {
-            // Sending no answer is better than a failed flush, which stops the node.
+            // Sending no response is better than a failed flush, which stops the node.
             let why = self.replica.space.disk_full().unwrap_or_default();
             return Err(format!("no entries are accepted: {why}"));
         }

@@ -44,7 +44,7 @@ impl SessionRenewal {
         }
     }
 
-    /// Waits until an entry is overdue on this node, and then asks the leader for the index of the newest revocation of rights. Such a
+    /// Waits until an entry is overdue on this node, and then asks the leader for the index of the newest revocation of permissions. Such a
     /// node cannot catch up with the leader, but it can still check a renewal if it knows that revocation.
     pub async fn rights_taken_if_behind(&self) -> Index {
         loop {

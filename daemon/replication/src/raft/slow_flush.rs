@@ -21,14 +21,14 @@ const LOOK: Duration = Duration::from_millis(5);
 /// the leader stops counting on it.
 ///
 /// openraft answers a heartbeat only after the flush of all entries that arrived before, so a leader would lose its lease during each slow
-/// flush. This function answers earlier, as soon as both claims of the answer are true:
+/// flush. This function answers earlier, as soon as both claims of the response are true:
 ///
 /// 1. *The vote for this leader and its log up to `prev_log_id` are on the disk.* The flush point of openraft says so. It names a vote, and
 ///    the last entry that is flushed and known to match the log of that leader.
 /// 2. *This node votes for no other one during a lease from the time of the request.* The core enforces that, counted from when it last
 ///    renewed the leader's vote. So the core is asked whether it still holds this vote, and has renewed it since the request arrived.
 ///
-/// The answer therefore means the same as that of openraft, also to a leader of an earlier release. Entries are never answered early.
+/// The response therefore means the same as that of openraft, also to a leader of an earlier release. Entries are never answered early.
 pub async fn append<C, SM>(
     raft: &Raft<C, SM>,
     patience: &Patience<InstantOf<C>>,

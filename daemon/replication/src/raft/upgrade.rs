@@ -1,4 +1,4 @@
-//! Raises the cluster version on request, when every member runs a program that supports the next one.
+//! Raises the cluster version on request, when every member runs a binary that supports the next one.
 
 use super::Consensus;
 use super::proposer::ProposeError;
@@ -6,7 +6,7 @@ use super::replica::Peer;
 use futures_util::future::join_all;
 use konsul_state::{StateError, UpgradeCluster};
 
-/// The program of a member, or why it is not known.
+/// The binary of a member, or why it is not known.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberProgram {
     pub peer: Peer,
@@ -14,7 +14,7 @@ pub struct MemberProgram {
     pub program: Result<Program, String>,
 }
 
-/// The program that a member runs.
+/// The binary that a member runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Program {
     pub version: String,
@@ -73,7 +73,7 @@ impl UpgradeState {
     }
 }
 
-/// Returns the program of every member and the cluster version. This works on every node.
+/// Returns the binary of every member and the cluster version. This works on every node.
 pub async fn upgrade_state(consensus: &Consensus) -> Result<UpgradeState, StateError> {
     let members = consensus.status().members;
     let examined = members.into_iter().map(|member| async move {

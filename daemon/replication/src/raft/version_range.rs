@@ -1,4 +1,4 @@
-//! The range of cluster versions that a program supports. A node sends it when it asks to become a member, because a program that is too
+//! The range of cluster versions that a binary supports. A node sends it when it asks to become a member, because a program that is too
 //! old for the log would stop at the first entry that it does not know.
 
 use konsul_state::{Decode, DecodeError, Encode, Reader, VERSION_MAX, VERSION_MIN, Writer};
@@ -11,12 +11,12 @@ pub struct SupportedVersions {
 }
 
 impl SupportedVersions {
-    /// The range that this program supports.
+    /// The range that this binary supports.
     pub const OWN: SupportedVersions = SupportedVersions { oldest: VERSION_MIN, newest: VERSION_MAX };
     /// The range of a program that does not send one: the first release, which had no cluster versions.
     pub const UNSAID: SupportedVersions = SupportedVersions { oldest: 1, newest: 1 };
 
-    /// Returns the reason why a node with this program cannot be a member of a cluster of this version, or `None` if it can.
+    /// Returns the reason why a node with this binary cannot be a member of a cluster of this version, or `None` if it can.
     pub fn misfit(self, version: u32) -> Option<String> {
         let SupportedVersions { oldest, newest } = self;
         let ours = env!("CARGO_PKG_VERSION");
@@ -37,7 +37,7 @@ impl SupportedVersions {
     }
 }
 
-/// The cluster version at the end of the answer to a new member.
+/// The cluster version at the end of the response to a new member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ToldVersion(pub u32);
 

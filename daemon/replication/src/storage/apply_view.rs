@@ -1,13 +1,13 @@
-//! Views for the apply thread. It must not fail for want of a place for a reader, because its entries are committed already.
+//! Views for the apply thread. It must not fail for want of a slot for a reader, because its entries are committed already.
 
 use crate::systemd::Pulse;
 use konsul_state::{StateError, Store, View};
 use std::time::Duration;
 
-/// Pause before another attempt. Slow clients lose their places after a few seconds.
+/// Pause before another attempt. Slow clients lose their slots after a few seconds.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Returns a view of the current state, and waits while clients use all places. `pulse` belongs to the calling thread.
+/// Returns a view of the current state, and waits while clients use all slots. `pulse` belongs to the calling thread.
 pub(super) fn of(store: &Store, pulse: &Pulse) -> Result<View, StateError> {
     loop {
         match store.view() {

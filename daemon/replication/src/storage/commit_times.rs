@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::SystemTime;
 
-/// The number of recorded moments. A trace reads them as soon as its entry is applied.
+/// The number of recorded periods. A trace reads them as soon as its entry is applied.
 const MOMENTS_MAX: usize = 4096;
 
 /// The periods in which entries were processed. Each period covers all entries up to an index.

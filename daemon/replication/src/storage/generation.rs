@@ -41,7 +41,7 @@ use std::sync::{Arc, OnceLock};
 
 const TRUST: &str = "TRUST";
 const READ_STATE: &str = "read the state in";
-/// Room in the map beyond the limit of the state. The leader accepts no more writes when the state reaches its limit. Entries that are in
+/// Space in the map beyond the limit of the state. The leader accepts no more writes when the state reaches its limit. Entries that are in
 /// the log by then must still be applied on every node, also where the file has more free pages or the limit is lower. A restore briefly
 /// holds both the old and the new content.
 const MAP_BYTES_BEYOND: usize = 1 << 30;
@@ -96,7 +96,7 @@ impl GenerationError {
     }
 }
 
-/// Whether the error means that the content is damaged, and not that this host or this program caused it.
+/// Whether the error means that the content is damaged, and not that this host or this binary caused it.
 pub(super) fn is_damage(error: &StateError) -> bool {
     match error {
         StateError::Begin { source, .. }

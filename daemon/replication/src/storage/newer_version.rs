@@ -1,4 +1,4 @@
-//! Detects errors that only mean that a newer version of the program is needed.
+//! Detects errors that only mean that a newer version of the binary is needed.
 
 use super::open_error::OpenError;
 use crate::telemetry::chain;

@@ -61,7 +61,7 @@ pub(super) struct ScanBudget {
 }
 
 impl ScanBudget {
-    /// The bytes of records between two looks at the counter of the kernel.
+    /// The bytes of records between two checks of the counter of the kernel.
     const CHECK_BYTES: u64 = 256 << 10;
     /// How many times the scan may read the file.
     const PASSES_MAX: u64 = 3;

@@ -4,8 +4,8 @@
 //! a reserve for a slow network. Renewals are not written to the log. So a new leader knows of none, and gives every session its full time
 //! again. Time in which no client could renew does not count, because the leader had no majority or its process was paused.
 //!
-//! There is one ordered queue and no timer. A renewal only changes the expiry time of the session. Its place in the queue is updated when
-//! that place is reached.
+//! There is one ordered queue and no timer. A renewal only changes the expiry time of the session. Its position in the queue is updated
+//! when that position is reached.
 
 use crate::clock::{Clock, Timestamp};
 use crate::metrics::SessionMetrics;
@@ -177,7 +177,7 @@ struct Limit {
     /// The duration of the session without a renewal.
     lasts: Duration,
     end: Timestamp,
-    /// The session's place in the order, which is never after its end.
+    /// The session's position in the order, which is never after its end.
     place: Timestamp,
     /// Whether the end of the session was proposed.
     is_ending: bool,

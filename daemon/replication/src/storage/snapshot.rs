@@ -135,7 +135,7 @@ impl SnapshotDir {
         lock(&self.held_back).clone()
     }
 
-    /// Records that a snapshot did not fit the disk. Removes the older of the kept snapshots to make room for the next attempt.
+    /// Records that a snapshot did not fit the disk. Removes the older of the kept snapshots to make space for the next attempt.
     pub(super) fn hold_back(&self, error: &SnapshotError) {
         let why = format!("no snapshot can be written, so the log is not purged: {}", chain(error));
         let before = lock(&self.held_back).replace(why.clone());

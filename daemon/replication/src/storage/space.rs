@@ -2,7 +2,7 @@
 //! log can still be purged.
 //!
 //! Every node has to apply an entry that is in the log. On a full disk the entry waits for space, and a full map stops the node. So the leader
-//! decides before an entry is in the log. Writes that add data are rejected while there is still room for what must continue: votes,
+//! decides before an entry is in the log. Writes that add data are rejected while there is still space for what must continue: votes,
 //! purging, a snapshot, and deletions.
 //!
 //! A file system without free inodes is full, however many bytes are free, because segments of the log and snapshots are new files.
@@ -63,7 +63,7 @@ pub struct Space {
     let_in: AtomicU64,
     /// Whether the ballast could not be created, because the file system is full or does not support it. The next start tries again.
     without_ballast: AtomicBool,
-    /// Whether the last two measurements found no room for entries from the leader, so that deleting the ballast did not help either.
+    /// Whether the last two measurements found no space for entries from the leader, so that deleting the ballast did not help either.
     is_exhausted: AtomicBool,
     /// Whether a write is refused although its file system has space.
     is_unwritable: AtomicBool,
@@ -78,7 +78,7 @@ enum Level {
     StateFull,
     /// The disk is nearly full: only writes that free space are accepted.
     DiskLow,
-    /// The disk has no room even for entries from the leader. Sending no answer is better than a failed flush.
+    /// The disk has no space even for entries from the leader. Sending no response is better than a failed flush.
     DiskFull,
 }
 
@@ -177,7 +177,7 @@ fn judge(disks: &Disks, files: &Files, reserve: u64, before: Level) -> Judgement
 }
 
 impl Space {
-    /// Measures the space once, and creates the ballast if there is room for it.
+    /// Measures the space once, and creates the ballast if there is space for it.
     pub fn open(config: SpaceConfig, metrics: StorageMetrics) -> io::Result<Space> {
         let space = Space {
             config,
@@ -204,7 +204,7 @@ impl Space {
         (self.level() != Level::Enough).then(|| lock(&self.why).clone())
     }
 
-    /// Returns the same reason, but only if it is the disk or the log, because another node may have more room there.
+    /// Returns the same reason, but only if it is the disk or the log, because another node may have more space there.
     pub fn disk_full(&self) -> Option<String> {
         if self.is_short() { self.read_only() } else { None }
     }
@@ -249,7 +249,7 @@ impl Space {
         self.level() >= Level::DiskLow
     }
 
-    /// Whether there is room for old values, which the history of keys would keep.
+    /// Whether there is space for old values, which the history of keys would keep.
     pub fn has_room_for_history(&self) -> bool {
         self.level() == Level::Enough
     }
@@ -266,7 +266,7 @@ impl Space {
         if is_let_in { Ok(()) } else { Err(self.read_only().unwrap_or_default()) }
     }
 
-    /// Whether the disk has no room even for entries from the leader. Sending no answer is better than a failed flush.
+    /// Whether the disk has no space even for entries from the leader. Sending no response is better than a failed flush.
     pub fn is_critical(&self) -> bool {
         self.level() >= Level::DiskFull
     }
@@ -470,7 +470,7 @@ mod tests {
             (250, files(0, 0, 0), Enough, DiskLow),
             (300, files(0, 0, 0), DiskLow, DiskLow),
             (330, files(0, 0, 0), DiskLow, Enough),
-            // The log was purged, so its own file has room.
+            // The log was purged, so its own file has space.
             (200, files(4000, 0, 0), DiskLow, Enough),
             (100, files(4000, 0, 0), DiskLow, DiskLow),
             (31, files(0, 4000, 0), DiskLow, DiskFull),

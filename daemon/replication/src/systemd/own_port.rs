@@ -31,7 +31,7 @@ mod tests {
         let of_host: usize = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap().trim().parse().unwrap();
         let listener = open_port("127.0.0.1:0".parse().unwrap(), false).unwrap();
         let address = listener.local_addr().unwrap();
-        // A connection keeps its place in the queue after its client has closed it.
+        // A connection keeps its position in the queue after its client has closed it.
         for waiting in 0..of_host.min(500) {
             let connected = TcpStream::connect_timeout(&address, Duration::from_secs(10));
             assert!(connected.is_ok(), "{waiting} connections wait, and the next one fails: {connected:?}");

@@ -74,7 +74,7 @@ pub struct Watched {
     pub poke: Box<dyn Fn() + Send + Sync>,
 }
 
-/// The values of a pulse at one moment.
+/// The values of a pulse at one point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Sample {
     pub(super) asked: u64,

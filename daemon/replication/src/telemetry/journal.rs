@@ -1,6 +1,6 @@
 //! Sends log lines in the journal's native protocol: a message for people, and a fixed set of fields for searches.
 //!
-//! Lines are encoded here, where the event occurs and its place in the code is known. Another thread sends them, because a journal
+//! Lines are encoded here, where the event occurs and its position in the code is known. Another thread sends them, because a journal
 //! that does not respond blocks the sender (`relay`). Existing crates send at once, and ignore errors.
 
 use super::line::{common, priority, put_field};

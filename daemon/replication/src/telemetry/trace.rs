@@ -35,7 +35,7 @@ pub struct TraceConfig {
     pub endpoint: String,
     /// The share of requests, from 0 to 1, that are traced although the client does not ask for it.
     pub sample_ratio: f64,
-    /// A PEM file with the authority for the collector's certificate; `None`: the authorities that this system trusts.
+    /// A PEM file with the CA for the collector's certificate; `None`: the CAs that this system trusts.
     pub ca_file: Option<PathBuf>,
     /// The name of this node in its spans.
     pub node: String,
@@ -46,7 +46,7 @@ pub type CollectorError = Box<dyn Error + Send + Sync>;
 
 /// Sends requests to the collector.
 pub trait Collector: Send + Sync + 'static {
-    /// Sends an OTLP request with this body. Returns the status and the body of the answer.
+    /// Sends an OTLP request with this body. Returns the status and the body of the response.
     fn post(&self, body: Bytes) -> impl Future<Output = Result<(u16, Bytes), CollectorError>> + Send;
 }
 

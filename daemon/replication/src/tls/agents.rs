@@ -1,4 +1,4 @@
-//! TLS between a member and a host without a server. The host has a key that the cluster knows, and no certificate of an authority.
+//! TLS between a member and an agent. The host has a key that the cluster knows, and no certificate of a CA.
 //!
 //! The member accepts every key, and TLS proves that the client holds it. The caller decides by the hash of the key what the client may do,
 //! so this protocol is of no use for anything that needs the certificate of a member.
@@ -45,7 +45,7 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider { kx_groups: vec![kx_group::X25519], ..Arc::unwrap_or_clone(super::provider()) })
 }
 
-/// The client's end of TLS on a host without a server. Cheap to clone.
+/// The client's end of TLS on an agent. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct AgentTls(Arc<OwnCertificate>);
 
@@ -68,7 +68,7 @@ impl AgentTls {
         Ok(AgentTls(Arc::new(OwnCertificate { certificate, key: key.into() })))
     }
 
-    /// The client's side of a handshake with a member of the cluster whose authority has this public key (SHA-256 of its
+    /// The client's side of a handshake with a member of the cluster whose CA has this public key (SHA-256 of its
     /// `SubjectPublicKeyInfo`).
     pub async fn connect(
         &self,

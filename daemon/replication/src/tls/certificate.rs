@@ -19,7 +19,7 @@ const MEMBER_URI: &str = "konsul://cluster/";
 pub struct Certified {
     /// The node's name, from `konsul://node/NAME`.
     pub name: String,
-    /// Which member it is, from `konsul://cluster/UUID/node/ID`. Certificates of the cluster's own authority carry it,
+    /// Which member it is, from `konsul://cluster/UUID/node/ID`. Certificates of the cluster's own CA carry it,
     /// those that people bring need not.
     pub member: Option<MemberId>,
 }
@@ -91,7 +91,7 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// Whether it names that authority's key as the one that signed it.
+    /// Whether it names that CA's key as the one that signed it.
     pub fn is_signed_by(&self, authority: &Facts) -> bool {
         authority.key_id.is_some() && self.issuer_key_id == authority.key_id
     }

@@ -1,6 +1,6 @@
 //! TLS for clients of the API: they verify this node, and need a certificate themselves only if the configuration says so.
 //!
-//! By default a client sees the certificate that the node has of the cluster's own authority. It names the host and its
+//! By default a client sees the certificate that the node has of the cluster's own CA. It names the host and its
 //! addresses, and it is replaced while the node runs.
 
 use super::files::{certificates, private_key};
@@ -41,7 +41,7 @@ pub struct ClientFiles {
 pub struct ClientTlsConfig {
     /// `None`: the certificate of this node.
     pub files: Option<ClientFiles>,
-    /// PEM file with the authorities that sign the certificates of clients; `None`: a client needs none.
+    /// PEM file with the CAs that sign the certificates of clients; `None`: a client needs none.
     pub client_ca_file: Option<PathBuf>,
 }
 
@@ -59,8 +59,8 @@ struct Loaded {
     /// The certificate that `server` shows.
     leaf: Option<CertificateDer<'static>>,
     server: Option<Arc<ServerConfig>>,
-    /// The authorities that sign the certificates of clients, from the last usable version of the file: the certificate of this
-    /// node is replaced every few days, also if an authority of clients has expired meanwhile.
+    /// The CAs that sign the certificates of clients, from the last usable version of the file: the certificate of this
+    /// node is replaced every few days, also if a CA of clients has expired meanwhile.
     clients: Option<Arc<RootCertStore>>,
 }
 
@@ -118,7 +118,7 @@ impl ClientTls {
         if let Some(server) = loaded.server.as_ref().filter(|_| loaded.leaf.as_ref() == material.chain.first()) {
             return Ok(Arc::clone(server));
         }
-        // A client that was given an older authority finds the way to the newest by the bridges.
+        // A client that was given an older CA finds the way to the newest by the bridges.
         let leaf = material.chain.first().cloned();
         let chain = material.chain.into_iter().chain(material.bridges).collect();
         let clients = loaded.clients.clone();

@@ -21,7 +21,7 @@ pub struct TlsConfig {
     pub cert_file: PathBuf,
     /// PEM file with the private key of the certificate.
     pub key_file: PathBuf,
-    /// PEM file with the certificates of the authorities that sign the nodes' certificates.
+    /// PEM file with the certificates of the CAs that sign the nodes' certificates.
     pub ca_file: PathBuf,
     /// Oldest TLS version accepted.
     pub min_version: TlsVersion,

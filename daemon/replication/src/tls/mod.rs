@@ -1,11 +1,11 @@
 //! The identity of a peer: mutual TLS between nodes, certificates exchanged without a restart.  Knows nothing about: Raft, messages.
 //!
-//! Both sides present a certificate and both are verified against the cluster's authorities. Nodes are dialled by
+//! Both sides present a certificate and both are verified against the cluster's CAs. Nodes are dialled by
 //! address, so a certificate is not matched with a host name: the chain and its dates are verified by webpki, and whose
 //! it is is read from its URIs and compared by whoever knows which node it wanted (see `certificate`).
 //!
 //! One port serves three kinds of clients, distinguished by ALPN: members, those who want to join and have no
-//! certificate yet, and hosts without a server (see `agents`). A joiner's connection is TLS 1.3 only, for its exporter is
+//! certificate yet, and agents (see `agents`). A joiner's connection is TLS 1.3 only, for its exporter is
 //! what proofs are bound to.
 
 mod agents;
@@ -75,15 +75,15 @@ impl TlsVersion {
     }
 }
 
-/// The certificate that a node presents, and the authorities that it trusts.
+/// The certificate that a node presents, and the CAs that it trusts.
 #[derive(Debug)]
 pub struct Material {
     /// This node's certificate, then any intermediates.
     pub chain: Vec<CertificateDer<'static>>,
     pub key: PrivateKeyDer<'static>,
-    /// The authorities that sign the nodes' certificates.
+    /// The CAs that sign the nodes' certificates.
     pub roots: Vec<CertificateDer<'static>>,
-    /// Authorities signed by their predecessors: a joiner that pinned an older one finds the way to the newest.
+    /// CAs signed by their predecessors: a joiner that pinned an older one finds the way to the newest.
     pub bridges: Vec<CertificateDer<'static>>,
 }
 
@@ -134,7 +134,7 @@ struct Ends {
     facts: Facts,
     material: Material,
     server: Arc<ServerConfig>,
-    /// For hosts without a server.
+    /// For agents.
     agents: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
 }
@@ -142,11 +142,11 @@ struct Ends {
 /// A client that was let in.
 #[derive(Debug)]
 pub enum Accepted {
-    /// It has a certificate of one of our authorities.
+    /// It has a certificate of one of our CAs.
     Peer { stream: tokio_rustls::server::TlsStream<TcpStream>, certified: Certified },
     /// It may ask to join and nothing else.
     Joiner { stream: tokio_rustls::server::TlsStream<TcpStream>, exporter: [u8; 32] },
-    /// A host without a server. It claims this name, and holds the key whose public half has this SHA-256 (of its
+    /// An agent. It claims this name, and holds the key whose public half has this SHA-256 (of its
     /// `SubjectPublicKeyInfo`). Whether the cluster knows the host, is for the caller to check.
     Agent { stream: tokio_rustls::server::TlsStream<TcpStream>, name: String, spki: [u8; 32] },
 }
@@ -156,7 +156,7 @@ pub enum Accepted {
 pub struct JoinStream {
     pub stream: tokio_rustls::client::TlsStream<TcpStream>,
     pub exporter: [u8; 32],
-    /// Owner of the peer's certificate: verified if an authority was pinned, and an unproven claim otherwise.
+    /// Owner of the peer's certificate: verified if a CA was pinned, and an unproven claim otherwise.
     pub certified: Option<Certified>,
 }
 
@@ -193,7 +193,7 @@ impl Tls {
     pub fn fresh(&self, config: TlsConfig) -> Result<Fresh, TlsError> {
         let material = files::read_all(&config)?;
         let fresh = load(&material, Source::Files(config.clone()))?;
-        // Peers believe the same authorities: they would turn this node away.
+        // Peers believe the same CAs: they would turn this node away.
         verify_chain(&material.chain[0], &material.chain[1..], &material.roots).map_err(|source| {
             TlsError::NotSigned { cert: config.cert_file.clone(), ca: config.ca_file.clone(), source }
         })?;
@@ -239,7 +239,7 @@ impl Tls {
         self.loaded.load().member.as_ref().map(|ends| ends.facts.clone())
     }
 
-    /// The authorities this node believes.
+    /// The CAs this node believes.
     pub fn roots(&self) -> Vec<CertificateDer<'static>> {
         self.loaded.load().member.as_ref().map(|ends| ends.material.roots.clone()).unwrap_or_default()
     }
@@ -334,7 +334,7 @@ async fn dial(
     client.alpn_protocols = vec![protocol.to_vec()];
     let connector = TlsConnector::from(Arc::new(client));
     let stream = connector.connect(ServerName::IpAddress(address.into()), stream).await?;
-    // Without this answer it took us for a member that forgot its certificate.
+    // Without this response it took us for a member that forgot its certificate.
     if stream.get_ref().1.alpn_protocol() != Some(protocol) {
         let protocol = String::from_utf8_lossy(protocol);
         let text = format!("the node does not support {protocol}; does it run an older version?");
@@ -381,7 +381,7 @@ fn load(material: &Material, source: Source) -> Result<Loaded, TlsError> {
     let roots = store_of(material.roots.iter().cloned());
     let roots = roots.map_err(|source| TlsError::Authority { path: config.ca_file.clone(), source })?;
     let (roots, provider) = (Arc::new(roots), provider());
-    // A client that pinned an authority looks for it among what is presented.
+    // A client that pinned a CA looks for it among what is presented.
     let chain = material.chain.iter().chain(&material.bridges).chain(&material.roots).cloned().collect();
     let to_others = Shown { chain, key: &material.key, config: &config, provider: &provider };
     let join = to_others.server(TlsVersion::V1_3, WebPkiClientVerifier::no_client_auth(), &[JOIN_ALPN])?;
@@ -420,14 +420,14 @@ impl Shown<'_> {
             .with_client_cert_verifier(clients)
             .with_single_cert(self.chain.clone(), self.key.clone_key())
             .map_err(|source| self.unusable(source))?;
-        // Connections live for days, or for one question: resumption saves nothing, and a ticket would outlive its certificate.
+        // Connections live for days, or for one request: resumption saves nothing, and a ticket would outlive its certificate.
         server.send_tls13_tickets = 0;
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
         Ok(Arc::new(server))
     }
 
-    /// The client's end for servers that one of these authorities has certified.
+    /// The client's end for servers that one of these CAs has certified.
     fn client(&self, roots: Arc<RootCertStore>) -> Result<Arc<ClientConfig>, TlsError> {
         let (min_version, algorithms) = (self.config.min_version, self.provider.signature_verification_algorithms);
         let mut client = ClientConfig::builder_with_provider(Arc::clone(self.provider))

@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// The authorities of the system are read again after this time. Reading them takes some milliseconds.
+/// The CAs of the system are read again after this time. Reading them takes some milliseconds.
 const ROOTS_KEPT: Duration = Duration::from_secs(300);
 
 static ROOTS: Mutex<Option<(Instant, Arc<Trusted>)>> = Mutex::new(None);
@@ -27,9 +27,9 @@ static ROOTS: Mutex<Option<(Instant, Arc<Trusted>)>> = Mutex::new(None);
 /// Which servers a client believes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ServerTrust {
-    /// Those with a certificate for their name by an authority that this system trusts.
+    /// Those with a certificate for their name by a CA that this system trusts.
     System,
-    /// Those with a certificate for their name by one of these authorities.
+    /// Those with a certificate for their name by one of these CAs.
     These(Vec<CertificateDer<'static>>),
     /// Every one. Neither the certificate nor the signature of the handshake is verified.
     Anyone,
@@ -40,7 +40,7 @@ pub enum ServerTrust {
 pub struct CheckTls {
     /// The certificate for servers that ask for one.
     pub client: Option<ClientFiles>,
-    /// The trusted authorities; `None`: those of the system.
+    /// The trusted CAs; `None`: those of the system.
     pub ca_file: Option<PathBuf>,
 }
 
@@ -136,7 +136,7 @@ async fn roots() -> io::Result<Arc<Trusted>> {
     Ok(roots)
 }
 
-/// Accepts a certificate for the server's name that a trusted authority has signed, or that is trusted itself.
+/// Accepts a certificate for the server's name that a trusted CA has signed, or that is trusted itself.
 #[derive(Debug)]
 struct Trusted {
     authorities: RootCertStore,
@@ -151,7 +151,7 @@ impl Trusted {
         Trusted { authorities, certificates, algorithms: super::provider().signature_verification_algorithms }
     }
 
-    /// Returns whether exactly this certificate is trusted and valid now. OpenSSL marks self-signed certificates as authorities, which a chain
+    /// Returns whether exactly this certificate is trusted and valid now. OpenSSL marks self-signed certificates as CAs, which a chain
     /// must not begin with.
     fn contains(&self, certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
         let now_ms = now.as_secs().saturating_mul(1000);

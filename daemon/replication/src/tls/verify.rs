@@ -1,4 +1,4 @@
-//! Verifies servers: members by their authority, and a cluster that this node joins by the pin in its token.
+//! Verifies servers: members by their CA, and a cluster that this node joins by the pin in its token.
 
 use super::certificate::Facts;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -12,7 +12,7 @@ use std::sync::Arc;
 /// Proof that a server has to present to a joining node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JoinTrust {
-    /// A chain to an authority whose public key has this SHA-256 (of its `SubjectPublicKeyInfo`).
+    /// A chain to a CA whose public key has this SHA-256 (of its `SubjectPublicKeyInfo`).
     Pinned([u8; 32]),
     /// Nothing: it proves itself inside the connection, with the secret of a bootstrap token.
     Proven,
@@ -27,7 +27,7 @@ pub(super) struct Verifier {
 
 #[derive(Debug)]
 pub(super) enum Trust {
-    /// One of these authorities signed.
+    /// One of these CAs signed.
     Roots(Arc<RootCertStore>),
     Join(JoinTrust),
 }
@@ -54,7 +54,7 @@ impl Verifier {
     }
 }
 
-/// Whether one of these authorities signed the certificate, itself or by way of those between, and it is valid now.
+/// Whether one of these CAs signed the certificate, itself or by way of those between, and it is valid now.
 pub fn verify_chain(
     end_entity: &CertificateDer<'_>,
     between: &[CertificateDer<'_>],
@@ -66,7 +66,7 @@ pub fn verify_chain(
     verify_server_cert_signed_by_trust_anchor(&certificate, &roots, between, UnixTime::now(), algorithms.all)
 }
 
-/// Returns a store of these authorities.
+/// Returns a store of these CAs.
 pub(super) fn store_of(
     authorities: impl IntoIterator<Item = CertificateDer<'static>>,
 ) -> Result<RootCertStore, rustls::Error> {
@@ -75,7 +75,7 @@ pub(super) fn store_of(
     Ok(roots)
 }
 
-/// The presented authority that the pin names; nothing else is trusted.
+/// The presented CA that the pin names; nothing else is trusted.
 fn anchor_of(pin: &[u8; 32], presented: &[CertificateDer<'_>]) -> Result<RootCertStore, rustls::Error> {
     let is_pinned = |certificate: &&CertificateDer<'_>| Facts::of(certificate).is_ok_and(|f| f.spki_sha256 == *pin);
     let roots = store_of(presented.iter().filter(is_pinned).map(|authority| authority.clone().into_owned()))?;

@@ -126,7 +126,7 @@ pub(super) fn delete_binding(w: &mut Writes<'_>, index: Index, id: &[u8; 16]) ->
     Ok(Outcome::Written(was_there))
 }
 
-/// Deletes expired tokens. No client loses a right by this, because these tokens are already invalid.
+/// Deletes expired tokens. No client loses a permission by this, because these tokens are already invalid.
 pub(super) fn delete_expired(w: &mut Writes<'_>, index: Index, now_ms: u64) -> Result<Outcome, StateError> {
     let deleted = delete_tokens(w, EXPIRED_MAX, |token| token.expires_ms != 0 && token.expires_ms <= now_ms)?;
     if deleted > 0 {

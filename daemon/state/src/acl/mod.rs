@@ -1,7 +1,8 @@
-//! Access control: the rights of clients. The rules are pure functions; policies, roles and tokens are rows.
+//! Access control: the permissions of clients. The rules are pure functions; policies, roles and tokens are rows.
 //!
 //! To check a request, a node reads the token, its rules and the data in one [`View`]. A write carries the index up to which its node
-//! knew all revocations of rights ([`RightsChecked`]). If there was a later one, the write is not applied, and the node checks it again.
+//! knew all revocations of permissions ([`RightsChecked`]). If there was a later one, the write is not applied, and the node checks it
+//! again.
 
 mod enable;
 mod login;

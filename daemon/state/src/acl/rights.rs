@@ -1,4 +1,4 @@
-//! The combined rights of all rules that apply to a client.
+//! The combined permissions of all rules that apply to a client.
 
 use super::rule::{Level, Resource, Rule};
 use std::collections::BTreeMap;
@@ -42,7 +42,7 @@ impl Rights {
         self.lists_are_apart
     }
 
-    /// Returns the merged rules. [`Rights::of`] returns the same rights for them.
+    /// Returns the merged rules. [`Rights::of`] returns the same permissions for them.
     pub fn rules(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         for (resource, names) in &self.rules {

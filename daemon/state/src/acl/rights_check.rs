@@ -1,4 +1,4 @@
-//! Commands of clients whose rights were checked. Such a command is not applied if rights were revoked after the check.
+//! Commands of clients whose permissions were checked. Such a command is not applied if permissions were revoked after the check.
 
 use crate::author::By;
 use crate::codec::Writer;
@@ -30,8 +30,8 @@ impl Encode for EncodedCheck<'_> {
     }
 }
 
-/// A proposal, with the index of the newest revocation of rights that its node knew. The outcome is `None` if there was a later one. The
-/// command was then not applied.
+/// A proposal, with the index of the newest revocation of permissions that its node knew. The outcome is `None` if there was a later one.
+/// The command was then not applied.
 #[derive(Debug, Clone, Copy)]
 pub struct RightsChecked<'p, P> {
     /// The result of [`crate::View::rights_taken`] at the time of the check.
@@ -70,18 +70,18 @@ impl<P: Proposal> Proposal for RightsChecked<'_, P> {
     }
 }
 
-/// Whether no rights were revoked after the index `known`.
+/// Whether no permissions were revoked after the index `known`.
 pub(crate) fn is_still_so(w: &Writes<'_>, known: u64) -> bool {
     w.indexes.of(ACL_SECRETS) <= known
 }
 
-/// Records a change of access control at `index`. `takes` says whether the change may have revoked rights of a client.
+/// Records a change of access control at `index`. `takes` says whether the change may have revoked permissions of a client.
 pub(super) fn touch(w: &mut Writes<'_>, index: Index, takes: bool) {
     w.indexes.set(ACL_TOKENS, index.get());
     w.changes.cluster = true;
     if takes {
         w.indexes.set(ACL_SECRETS, index.get());
-        // Wakes blocking queries, because their tokens may have fewer rights now.
+        // Wakes blocking queries, because their tokens may have fewer permissions now.
         w.changes.all = true;
     }
 }

@@ -32,7 +32,7 @@ pub struct AclRole<'a> {
     pub identities: Identities<'a>,
 }
 
-/// An access token and its rights.
+/// An access token and its permissions.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AclToken<'a> {
     /// The public id of the token. It does not grant access.

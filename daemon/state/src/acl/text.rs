@@ -6,11 +6,11 @@
 /// The maximum nesting depth. Real policies are less deep; the bound protects against malicious text.
 const DEPTH_MAX: usize = 8;
 
-/// The value of a member.
+/// The value of a field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Value {
     Text(String),
-    /// The members in their order. A name may occur twice.
+    /// The fields in their order. A name may occur twice.
     Object(Vec<Member>),
     List(Vec<Value>),
     /// A number, or a word without quotes. No rule contains one.
@@ -21,11 +21,11 @@ pub(super) enum Value {
 pub(super) struct Member {
     pub(super) name: String,
     pub(super) value: Value,
-    /// The line of the member, counted from 1.
+    /// The line of the field, counted from 1.
     pub(super) line: usize,
 }
 
-/// Parses all members of the text. The error names the line.
+/// Parses all fields of the text. The error names the line.
 pub(super) fn parse(text: &str) -> Result<Vec<Member>, String> {
     let mut parser = Parser { text: text.trim_start_matches('\u{feff}'), at: 0, counted: 0, line: 1 };
     parser.skip()?;
@@ -48,7 +48,7 @@ impl Parser<'_> {
         self.line + self.text.as_bytes()[self.counted..self.at].iter().filter(|byte| **byte == b'\n').count()
     }
 
-    /// Returns the current line, and continues counting from here. Counting from the beginning for each member would take quadratic time.
+    /// Returns the current line, and continues counting from here. Counting from the beginning for each field would take quadratic time.
     fn count_lines(&mut self) -> usize {
         self.line = self.line();
         self.counted = self.at;
@@ -73,7 +73,7 @@ impl Parser<'_> {
         is_next
     }
 
-    /// Skips white space, commas and comments between two members.
+    /// Skips white space, commas and comments between two fields.
     fn skip(&mut self) -> Result<(), String> {
         loop {
             let rest = self.rest();

@@ -22,10 +22,10 @@ pub const MANAGEMENT_NAME: &str = "global-management";
 /// The accessor of the anonymous token, which applies to clients without a token.
 pub const ANONYMOUS: [u8; 16] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2];
 
-/// The mode of access control: what happens to a request that lacks a right.
+/// The mode of access control: what happens to a request that lacks a permission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Hash)]
 pub enum AclMode {
-    /// Rights are not checked.
+    /// Permissions are not checked.
     #[default]
     Off,
     /// The node records the request and accepts it. Only requests that concern access control itself are refused.
@@ -36,12 +36,12 @@ pub enum AclMode {
 
 variants!(AclMode { 0 => Off, 1 => Watch, 2 => On });
 
-/// The token that a client sent, and its rights.
+/// The token that a client sent, and its permissions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
     /// The accessor of the token.
     pub accessor: [u8; 16],
-    /// The rights that the token grants.
+    /// The permissions that the token grants.
     pub rights: Rights,
     /// The time from which the token is invalid; 0: it does not expire.
     pub expires_ms: u64,
@@ -61,7 +61,7 @@ session_prefix "" { policy = "write" }
 "#;
 
 impl View {
-    /// Returns the mode, which says whether rights are checked.
+    /// Returns the mode, which says whether permissions are checked.
     pub fn acl_mode(&self) -> Result<AclMode, StateError> {
         let record = self.store.tables.at(SM).get(&self.txn, sm::ACL_MODE)?;
         let mode = record.map(|record| AclMode::get(&mut Reader::new(record), "mode of access control")).transpose();
@@ -90,7 +90,7 @@ impl View {
         Ok(Index::new(TableIndexes::load(&self.store.tables, &self.txn)?.of(ACL_TOKENS)))
     }
 
-    /// Returns the index of the newest change that may have revoked rights of a client.
+    /// Returns the index of the newest change that may have revoked permissions of a client.
     pub fn rights_taken(&self) -> Result<Index, StateError> {
         Ok(Index::new(TableIndexes::load(&self.store.tables, &self.txn)?.of(ACL_SECRETS)))
     }
@@ -173,7 +173,7 @@ impl View {
             },
         };
         let Some(token) = self.acl_token(&accessor)?.map(|row| row.value) else {
-            // The anonymous token does not exist, so these clients have no rights.
+            // The anonymous token does not exist, so these clients have no permissions.
             return Ok(secret.is_none().then(|| Holder { accessor, rights: Rights::default(), expires_ms: 0 }));
         };
         let mut rules = Vec::new();
@@ -192,7 +192,7 @@ impl View {
         }))
     }
 
-    /// Returns the rights of the role with this name; `None`: there is no such role.
+    /// Returns the permissions of the role with this name; `None`: there is no such role.
     pub fn acl_role_rights(&self, name: &str, datacenter: &str) -> Result<Option<Rights>, StateError> {
         let Some(id) = self.acl_role_named(name)? else { return Ok(None) };
         let Some(role) = self.acl_role(&id)?.map(|row| row.value) else { return Ok(None) };

@@ -70,7 +70,7 @@ pub(crate) fn refusal(registration: &Registration<'_>) -> Option<String> {
         .or(of_checks)
 }
 
-/// Returns the reason why the catalog has no room for the new rows of a registration; `None`: it has room.
+/// Returns the reason why the catalog has no space for the new rows of a registration; `None`: it has space.
 pub(crate) fn no_room(w: &Writes<'_>, registration: &Registration<'_>) -> Result<Option<String>, StateError> {
     let node = registration.node.name;
     let rows = std::iter::once((NODES, rows::key(&[node])))

@@ -135,7 +135,7 @@ impl<'a> LogCommand<'a> for RevokeJoinToken<'a> {
 }
 
 /// Lets a node join that has proved its knowledge of the secret. If the same node key is used again while the token is valid, the node
-/// has missed the first answer. It is then admitted again, and this does not count as another use. With a token for agents, the host gets
+/// has missed the first response. It is then admitted again, and this does not count as another use. With a token for agents, the host gets
 /// an [`AgentHost`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UseJoinToken<'a> {
@@ -179,7 +179,7 @@ impl<'a> LogCommand<'a> for UseJoinToken<'a> {
             None => false,
         };
         let checked = token.as_ref().map_or(Err(JoinTokenRefusal::Unknown), |token| token.check(now_ms, has_joined));
-        // The same node repeats its request because it missed the answer. The first request is already in the audit.
+        // The same node repeats its request because it missed the response. The first request is already in the audit.
         if checked.is_ok() && has_joined {
             return Ok(Outcome::JoinTokenUsed(checked));
         }

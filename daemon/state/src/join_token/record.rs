@@ -61,7 +61,7 @@ impl JoinToken {
     }
 
     /// Returns the role in which a node may join, or the reason for the refusal. `has_joined`: the node joined before, and repeats its
-    /// request because it missed the answer. It can do this only until the token expires.
+    /// request because it missed the response. It can do this only until the token expires.
     pub fn check(&self, now_ms: u64, has_joined: bool) -> Result<JoinRole, JoinTokenRefusal> {
         if self.revoked.is_some() {
             return Err(JoinTokenRefusal::Revoked);

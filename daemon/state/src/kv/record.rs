@@ -54,7 +54,7 @@ impl Head {
         Ok((head, value))
     }
 
-    /// Encodes the head, which precedes the stamp and the value. Without a stamp, every program can read the record.
+    /// Encodes the head, which precedes the stamp and the value. Without a stamp, every binary can read the record.
     pub(crate) fn encode(&self, stamp: &[u8]) -> EncodedHead {
         let mut bytes = [0; HEAD_BYTES + SESSION_BYTES];
         bytes[0] = if stamp.is_empty() { RECORD_VERSION } else { STAMPED_VERSION };

@@ -155,7 +155,7 @@ fn parts<'w>(w: &'w Writes<'_>, key: &[u8]) -> Result<Option<Parts<'w>>, StateEr
     w.tables.at(KV).get(&w.txn, key)?.map(Parts::decode).transpose().map_err(|e| KV.damaged(e))
 }
 
-/// Writes an entry for a command that also changes its lock. A value that stays the same keeps its place in the history.
+/// Writes an entry for a command that also changes its lock. A value that stays the same keeps its position in the history.
 pub(crate) fn put(w: &mut Writes<'_>, index: Index, key: &[u8], head: &Head, value: &[u8]) -> Result<(), StateError> {
     let old = parts(w, key)?;
     if let Some(old) = old.filter(|old| old.head.flags == head.flags && old.value == value) {

@@ -42,7 +42,7 @@ pub enum Outcome {
     JoinTokenUsed(Result<JoinRole, JoinTokenRefusal>),
     /// The outcome of each command in a group.
     Group(Vec<Outcome>),
-    /// The command was not applied, because rights were revoked after the client's rights were checked.
+    /// The command was not applied, because permissions were revoked after the client's permissions were checked.
     Outdated,
 }
 

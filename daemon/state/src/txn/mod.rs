@@ -1,6 +1,6 @@
 //! Transactions: all operations are applied or none, and each operation sees the effects of the previous ones.
 //!
-//! All conditions are evaluated, even after a failure, because the answer lists every failed operation. Writing begins only
+//! All conditions are evaluated, even after a failure, because the response lists every failed operation. Writing begins only
 //! afterwards.
 //!
 //! A transaction in the log may read trees. Its writes are the same on every node. Its results are collected only on the node where a

@@ -158,7 +158,7 @@ fn an_append_is_in_the_words_of_before_unless_its_leader_is_cut_off() {
     };
     let (before, cut_off) = (bytes(LeaderStanding::Acknowledged), bytes(LeaderStanding::CutOff));
     assert_eq!((before[0], cut_off[0], &before[1..]), (1, 2, &cut_off[1..]));
-    // Older programs read the vote directly after the version.
+    // Older binaries read the vote directly after the version.
     let mut vote = Writer::new();
     stored::put_vote(&mut vote, &request.vote);
     let vote = vote.into_vec();

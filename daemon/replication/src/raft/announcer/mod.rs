@@ -333,7 +333,7 @@ impl Announcer {
     }
 }
 
-/// Returns the standing from the answer to a greeting.
+/// Returns the standing from the response to a greeting.
 fn standing(answer: &[u8]) -> Option<Standing> {
     Answered::decode(answer).ok()?.ok()
 }

@@ -27,7 +27,7 @@ impl Announcer {
         if pool.address_of(member.id, &member.info) == announced.rpc {
             return Ok(());
         }
-        // The handshake proves which node answers, so any answer suffices.
+        // The handshake proves which node answers, so any response suffices.
         // Boxed because this future is large, and would become part of that of every request of a member.
         let answer =
             Box::pin(pool.call_apart(member.id, announced, Bytes::from(Request::Process.encode()), REACH)).await;

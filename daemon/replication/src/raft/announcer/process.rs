@@ -3,8 +3,8 @@
 //!
 //! Each process draws a random number when it starts, and sends it when it greets other members, which is before it may campaign. A member
 //! that receives an unknown number asks the node at the address where it knows that member. If another process answers there, that one
-//! keeps the seat, and the new one is rejected and stops. If no process answers, the member has moved or was restarted, and the new process
-//! takes the seat.
+//! stays accepted, and the new one is rejected and stops. If no process answers, the member has moved or was restarted, and the new process
+//! is accepted.
 
 use super::super::messages::{ProcessId, Refusal, Request};
 use super::super::replica::{CallFailed, Peer};
@@ -35,7 +35,7 @@ pub struct DuplicateProcess {
 /// The process number of this node, and those of the other members.
 pub(super) struct Processes {
     own: ProcessId,
-    /// The process that has the seat of each member, as far as it was checked.
+    /// The process that is accepted as each member, as far as it was checked.
     seated: Mutex<HashMap<u64, ProcessId>>,
     /// The last process that was rejected.
     second: watch::Sender<Option<DuplicateProcess>>,

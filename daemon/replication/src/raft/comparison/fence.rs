@@ -20,7 +20,7 @@ use std::time::Duration;
 const ASIDE: Duration = Duration::from_millis(500);
 
 impl StateComparison {
-    /// Returns the report of this node about its state and its program.
+    /// Returns the report of this node about its state and its binary.
     pub fn examined(&self) -> Examined {
         let standing = match (self.replica.is_fenced(), self.progress.asks.load(Ordering::SeqCst)) {
             (false, _) => FenceStatus::Sound,

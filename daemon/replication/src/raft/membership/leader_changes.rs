@@ -22,7 +22,7 @@ pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The leader counts on the vote of a member that answered within this time.
 const SILENT_MAX: Duration = Duration::from_secs(1);
 
-/// Interval at which the answers of members are checked.
+/// Interval at which the responses of members are checked.
 const LOOK: Duration = Duration::from_millis(10);
 
 /// A position in the log.
@@ -54,7 +54,7 @@ pub struct MemberSeen {
     pub keeps_up: bool,
 }
 
-/// The membership and its members, at one moment, as the leader sees them.
+/// The membership and its members, at one point in time, as the leader sees them.
 #[derive(Debug, Clone)]
 pub struct Seen {
     pub term: u64,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use konsul_api::sync::lock;
 use std::time::Duration;
 
-/// Time limit for the leader's answer with its report.
+/// Time limit for the leader's response with its report.
 const REPORT: Duration = Duration::from_secs(2);
 
 impl Membership {

@@ -1,7 +1,7 @@
 //! Changes of the membership that an operator requests on any node: leave, remove, promote, demote.
 //!
 //! The leader makes the change if the rules of `guard` and the configuration of autopilot allow it. Each request names the desired state,
-//! not the change, so it can be repeated when an answer was lost or the leader changed. A leader that is about to lose its own vote
+//! not the change, so it can be repeated when a response was lost or the leader changed. A leader that is about to lose its own vote
 //! transfers leadership first, and the next leader completes the request.
 
 use super::super::messages::{
@@ -27,7 +27,7 @@ use tokio::time::Instant;
 
 /// A request is given up after this time. Autopilot completes a change that takes longer.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// Time limit for one answer of the leader, which transfers leadership, writes, and changes the membership in that time.
+/// Time limit for one response of the leader, which transfers leadership, writes, and changes the membership in that time.
 const ANSWER: Duration = Duration::from_secs(15);
 /// Attempts at a change that other changes overtake.
 const TRIES: usize = 8;
@@ -89,7 +89,7 @@ impl Membership {
         if !leaves {
             return self.request_change(request).await;
         }
-        // Set before the request, because the node may learn of its removal before it receives the answer.
+        // Set before the request, because the node may learn of its removal before it receives the response.
         self.replica.participation.set_leaving(true);
         let done = self.request_change(request).await;
         self.replica.participation.set_leaving(done.is_ok());
@@ -142,7 +142,7 @@ impl Membership {
         }
     }
 
-    /// Returns `None` if there was no leader to ask, or if the answer was lost. In the second case `asked` is set.
+    /// Returns `None` if there was no leader to ask, or if the response was lost. In the second case `asked` is set.
     async fn ask_leader(&self, request: &MembershipRequest, asked: &mut bool) -> Option<Answered<Changed>> {
         let leader = self.replica.claimed_leader()?;
         let bytes = Bytes::from(Request::Change { request: request.clone() }.encode());

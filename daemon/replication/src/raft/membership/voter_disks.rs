@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Time limit for a member's answer to a question of a client. A member that is gone must not delay the response for longer.
+/// Time limit for a member's response to a request of a client. A member that is gone must not delay the response for longer.
 const ANSWER: Duration = Duration::from_millis(300);
-/// Pause between two questions of a node with a full disk about the disks of the others.
+/// Pause between two requests of a node with a full disk about the disks of the others.
 const LOOK: Duration = Duration::from_millis(500);
 
 /// The condition of a member's disk, as it reports it. Members are chosen as leader in this order.
@@ -132,13 +132,13 @@ impl MemberDisks {
         self.full_state().is_some()
     }
 
-    /// Whether the cluster has room for old values, which the history of keys would keep, as far as this node knows.
+    /// Whether the cluster has space for old values, which the history of keys would keep, as far as this node knows.
     pub fn has_room_for_history(&self) -> bool {
         let space = &self.replica.space;
         space.has_room_for_history() || (space.is_short() && self.is_room_elsewhere.load(Ordering::Relaxed))
     }
 
-    /// Checks whether another voter has room while the disk of this node is full, until the node stops.
+    /// Checks whether another voter has space while the disk of this node is full, until the node stops.
     pub(in crate::raft) async fn watch_room(self) {
         let look = async {
             loop {
@@ -160,7 +160,7 @@ pub(super) async fn heirs(replica: &Replica, of: &Peer) -> Vec<MemberDisk> {
     voters(replica, |id| id != of.id).await
 }
 
-/// Asks the voters with these ids, unless they are fenced. Returns those with room first, and among them the one that is least behind.
+/// Asks the voters with these ids, unless they are fenced. Returns those with space first, and among them the one that is least behind.
 pub(super) async fn voters(replica: &Replica, is_asked: impl Fn(u64) -> bool) -> Vec<MemberDisk> {
     let fenced = replica.participation.fenced_members();
     let may = |m: &MemberStatus| m.voter && is_asked(m.peer.id) && !fenced.contains(&m.peer.id);
@@ -213,7 +213,7 @@ pub(super) fn faster_heir(heirs: &[MemberDisk], voter_count: usize, stalled: Dur
     faster.find(|heir| is_majority && heir.room < Room::Full)
 }
 
-/// Whether every voter reports that it has no room. One that does not answer may have room, and an emptied history does not come back.
+/// Whether every voter reports that it has no space. One that does not answer may have space, and an emptied history does not come back.
 fn are_full(voters: &[MemberDisk]) -> bool {
     !voters.is_empty() && voters.iter().all(|voter| voter.room == Room::Full)
 }
@@ -224,7 +224,7 @@ mod tests {
     use super::*;
     use crate::raft_types::NodeInfo;
 
-    /// Describes the nodes 2 and following by their room and their slowest write in milliseconds.
+    /// Describes the nodes 2 and following by their space and their slowest write in milliseconds.
     fn disks(reports: &[(Room, Option<u64>)]) -> Vec<MemberDisk> {
         let disk = |(id, (room, slowest_ms)): (u64, &(Room, Option<u64>))| MemberDisk {
             progress: None,

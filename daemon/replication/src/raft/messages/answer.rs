@@ -1,4 +1,5 @@
-//! The answers to requests. Each request has an answer type of its own, so the asking node never receives the answer to another request.
+//! The responses to requests. Each request has a response type of its own, so the asking node never receives the response to another
+//! request.
 
 use super::comparison::{Comparison, Examined, NotCompared};
 use super::membership::{self, MembershipDone, MembershipError, ProcessId, Standing};
@@ -10,10 +11,10 @@ use konsul_api::time::millis;
 use konsul_state::{DecodeError, Index, Outcome, Reader, Writer};
 use std::time::Duration;
 
-/// The highest kind of an answer.
+/// The highest kind of a response.
 const KIND_MAX: u8 = 28;
 
-/// An answer, or the reason why the request was not processed.
+/// A response, or the reason why the request was not processed.
 pub(in crate::raft) type Answered<A> = Result<A, Refusal>;
 
 /// The reason why a member did not process a request. This is possible for every request.
@@ -27,7 +28,7 @@ pub(in crate::raft) enum Refusal {
     Unreadable(String),
 }
 
-/// The answer to one kind of request.
+/// The response to one kind of request.
 pub(in crate::raft) trait Answer: Sized {
     /// Appends the kind and the content.
     fn put(&self, out: &mut Writer);
@@ -112,7 +113,7 @@ pub(in crate::raft) struct SessionTimes(pub(in crate::raft) Vec<Option<Duration>
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::raft) struct Addresses(pub(in crate::raft) Vec<(u64, String)>);
 
-/// The answer of the [`crate::raft::MemberService`].
+/// The response of the [`crate::raft::MemberService`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::raft) struct MemberAnswer(pub(in crate::raft) Bytes);
 

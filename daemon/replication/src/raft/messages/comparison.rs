@@ -9,14 +9,14 @@ use std::time::Duration;
 /// The report of a member about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Examined {
-    /// The version of its program.
+    /// The version of its binary.
     pub program: String,
-    /// The oldest and the newest cluster version that its program supports.
+    /// The oldest and the newest cluster version that its binary supports.
     pub versions: (u32, u32),
     /// The digest at the newest check point that it applied since its start.
     pub taken: Option<Taken>,
     pub standing: FenceStatus,
-    /// Whether its disk has room for more data; `None` for an earlier release, which does not report it.
+    /// Whether its disk has space for more data; `None` for an earlier release, which does not report it.
     pub has_room: Option<bool>,
     /// The speed of its disk; `None` for an earlier release.
     pub speed: Option<DiskSpeed>,

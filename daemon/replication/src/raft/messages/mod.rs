@@ -1,6 +1,6 @@
 //! The requests between members. For example, a follower forwards a client's write to the leader, or asks it for a read index.
 //!
-//! Every message begins with a version and its kind. Each request has an answer type of its own, see `answer`. The errors are our own
+//! Every message begins with a version and its kind. Each request has a response type of its own, see `answer`. The errors are our own
 //! types, never openraft's.
 
 mod answer;
@@ -52,7 +52,7 @@ pub(super) enum Request<'a> {
     Greet { info: NodeInfo, process: Option<ProcessId> },
     /// Asks for the last report of the leader's autopilot.
     Report,
-    /// Asks a node for the report about its state and its program.
+    /// Asks a node for the report about its state and its binary.
     Examine,
     /// Asks a node to fetch that report from another member. Versions before 0.5.0 answer [`Refusal::Unreadable`].
     ExamineOther { id: u64 },
@@ -70,7 +70,7 @@ pub(super) enum Request<'a> {
     RenewSession { session: [u8; 16] },
     /// Asks for the remaining time of these sessions if they are not renewed.
     SessionTimes { sessions: Vec<[u8; 16]> },
-    /// Asks the leader for the index of the newest revocation of rights. Earlier releases answer [`Refusal::Unreadable`].
+    /// Asks the leader for the index of the newest revocation of permissions. Earlier releases answer [`Refusal::Unreadable`].
     RightsTaken,
     /// Asks for the addresses at which the node connects to the other members. Earlier releases answer [`Refusal::Unreadable`].
     Addresses,

@@ -17,7 +17,7 @@ pub enum NotCommitted {
     /// No leader was found in time. The command was certainly not appended.
     #[error("no cluster leader for {waited_ms} ms")]
     NoLeader { waited_ms: u64 },
-    /// No answer came in time. The command may be committed now, later, or never.
+    /// No response came in time. The command may be committed now, later, or never.
     #[error("no response within {waited_ms} ms; outcome unknown: read before you write again")]
     OutcomeUnknown { waited_ms: u64 },
     /// Too many bytes are in flight. The command was certainly not appended.

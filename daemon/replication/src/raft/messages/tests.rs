@@ -62,7 +62,7 @@ fn answers_about_the_membership_keep_their_bytes() {
         (MembershipError::Failed { why: "w".into() }, "0111040177"),
     ];
     for (error, bytes) in errors {
-        // The types around an answer add no bytes.
+        // The types around a response add no bytes.
         keeps_its_bytes(Answered::Ok(Err::<MembershipDone, _>(error)), bytes);
     }
     let standings = [Standing::Member, Standing::Stranger, Standing::Gone, Standing::Duplicate];
@@ -195,7 +195,7 @@ fn unknown_versions_and_kinds_of_messages_are_refused() {
     assert!(Answered::<Standing>::decode(&ProcessId(1).encode()).is_err(), "an answer to another request");
 }
 
-/// Decodes damaged copies of this answer.
+/// Decodes damaged copies of this response.
 fn survives<A: Answer>(answer: A) {
     survive(&[answer.encode().to_vec()], |bytes| drop(Answered::<A>::decode(bytes)));
 }

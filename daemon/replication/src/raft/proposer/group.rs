@@ -83,7 +83,7 @@ impl Member {
         share: Share,
         part_of: &[Parent],
     ) -> Result<(Member, oneshot::Receiver<AttemptResult>), Share> {
-        // The queue would delay a command whose client's rights were not checked, and access control may be switched on meanwhile.
+        // The queue would delay a command whose client's permissions were not checked, and access control may be switched on meanwhile.
         let shared = shared_commands(command).filter(|_| !is_unjudged(command));
         match shared.filter(|commands| commands.len() > 1 || command.len() <= MEMBER_BYTES_MAX) {
             Some(commands) => {
@@ -105,7 +105,7 @@ impl Member {
     }
 
     pub(super) fn answer(self, result: AttemptResult) {
-        // A client that hung up needs no answer.
+        // A client that hung up needs no response.
         drop(self.answer.send(result));
     }
 
@@ -139,7 +139,7 @@ impl Grouper {
         start
     }
 
-    /// Counts a lane again that had left its place to another one. A surplus lane ends as soon as it finds no group.
+    /// Counts a lane again that had left its slot to another one. A surplus lane ends as soon as it finds no group.
     pub(super) fn resume_lane(&self) {
         lock(&self.state).lanes += 1;
     }
@@ -253,7 +253,7 @@ mod tests {
         Member::new(Bytes::from(vec![1; bytes]), share(), None)
     }
 
-    /// Returns a command of a client whose rights were checked.
+    /// Returns a command of a client whose permissions were checked.
     fn command(write: KvWrite<'_>) -> Bytes {
         let (mut bytes, mut checked) = (Vec::new(), Vec::new());
         write.encode(&mut bytes);

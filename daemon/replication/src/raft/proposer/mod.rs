@@ -1,7 +1,7 @@
-//! Proposes commands to the leader, wherever it is. The answer is committed, refused, or unknown.
+//! Proposes commands to the leader, wherever it is. The response is committed, refused, or unknown.
 //!
 //! A proposal is repeated only while it is certainly in no log: no leader is known, a new leader is not acknowledged yet, or a connection
-//! could not be made. Once the command may have been appended, the only correct answers are "committed" and "unknown".
+//! could not be made. Once the command may have been appended, the only correct responses are "committed" and "unknown".
 
 mod budget;
 mod divided;
@@ -104,7 +104,7 @@ impl Proposer {
     /// Writes a command. Returns when the leader has committed and applied it. A follower forwards the command to the leader over the peer
     /// channel.
     ///
-    /// Dropping the future discards the answer, not the write: once the command was handed over, it is completed elsewhere.
+    /// Dropping the future discards the response, not the write: once the command was handed over, it is completed elsewhere.
     pub(super) async fn propose<P: Proposal>(&self, proposal: &P) -> Result<Committed<P::Outcome>, ProposeError> {
         self.propose_typed(proposal, P::GROUPABLE).await
     }
@@ -333,7 +333,7 @@ impl Proposer {
         let unknown = || NotCommitted::OutcomeUnknown { waited_ms: millis(started.elapsed()) };
         let replaced = async {
             self.another_leads(leader.id).await;
-            // A late answer may still arrive.
+            // A late response may still arrive.
             tokio::time::sleep(self.replica.settings.lease).await;
         };
         let answer = tokio::select! {
@@ -555,7 +555,7 @@ impl Proposer {
     }
 }
 
-/// Returns the result for a command that was applied at this place in the log.
+/// Returns the result for a command that was applied at this position in the log.
 fn committed(log_id: LogId, outcome: Outcome) -> AttemptResult {
     AttemptResult::Done(Ok(Committed { index: Index::new(log_id.index), outcome }))
 }

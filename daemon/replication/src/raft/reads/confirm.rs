@@ -17,7 +17,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// After this time without an answer, all other nodes are asked as well.
+/// After this time without a response, all other nodes are asked as well.
 const ASK_ALL: Duration = Duration::from_millis(5);
 
 /// Whether `agree` has a majority of every set of voters. While the voters change, there are an old and a new set.
@@ -64,7 +64,7 @@ pub(super) async fn confirm(replica: &Replica, asker: Option<(u64, LeaderId)>) -
                     return true;
                 }
             }
-            // Without this answer, the others are needed.
+            // Without this response, the others are needed.
             Some(_) | None => asked.extend(rest.drain(..).map(|peer| last_vote(replica, peer))),
         }
     }

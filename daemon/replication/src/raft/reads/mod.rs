@@ -47,7 +47,7 @@ pub enum ReadError {
     /// Other servers have a clearly newer state, so an agent does not wait for this one.
     #[error("this node does not keep up with the cluster; send the request to another one")]
     Outpaced,
-    /// This node was away for so long that its leader replaces its state. Since then, clients may have lost rights.
+    /// This node was away for so long that its leader replaces its state. Since then, clients may have lost permissions.
     #[error(
         "this node was away for long and receives the current state from its leader; send the request to another one"
     )]
@@ -218,8 +218,8 @@ impl ReadGate {
         self.replica.fenced().map_or(Ok(()), |why| Err(ReadError::Fenced { why }))
     }
 
-    /// Returns an error if this node needs a snapshot from a leader that it hears. Its rights are older than those of the leader then. A
-    /// node that is cut off has no newer rights, and answers.
+    /// Returns an error if this node needs a snapshot from a leader that it hears. Its permissions are older than those of the leader then.
+    /// A node that is cut off has no newer permissions, and answers.
     fn recent(&self) -> Result<(), ReadError> {
         let needed = self.replica.pool.disks().needs_snapshot_to();
         let is_recent = self.replica.watches().applied().get() >= needed || self.replica.is_leaderless();
@@ -264,7 +264,7 @@ impl ReadGate {
             let index = self.read_index(consistency).await;
             rounds.gathering.ended((waiting.len() + rounds.waiting()).min(AWAITED_MAX), began);
             for reader in waiting {
-                // A reader that disconnected needs no answer.
+                // A reader that disconnected needs no response.
                 let _ = reader.send(index);
             }
         }
@@ -290,7 +290,7 @@ impl ReadGate {
         confirm(&self.replica, asker).await.then(|| self.known_committed())
     }
 
-    /// Returns the index of the newest revocation of rights as the leader, or `None` if this node does not lead.
+    /// Returns the index of the newest revocation of permissions as the leader, or `None` if this node does not lead.
     pub(super) async fn rights_taken_here(&self) -> Option<Index> {
         if !self.replica.leads() {
             return None;

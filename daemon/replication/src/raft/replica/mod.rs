@@ -221,7 +221,7 @@ impl Replica {
         self.storage.log.vote().map(|vote| vote.leader_id)
     }
 
-    /// Sends a request to another member, and waits at most `limit` for the answer. `A` is the type of the answer to this request.
+    /// Sends a request to another member, and waits at most `limit` for the response. `A` is the type of the response to this request.
     pub(super) async fn ask<A: Answer>(
         &self,
         peer: &Peer,

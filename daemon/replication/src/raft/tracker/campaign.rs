@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// The maximum time to wait for the answers of all members before the first campaign.
+/// The maximum time to wait for the responses of all members before the first campaign.
 const HEAR_ALL_MAX: Duration = Duration::from_millis(1_500);
 /// The pause before a voter that did not answer is asked again.
 const PAUSE: Duration = Duration::from_millis(250);

@@ -40,7 +40,7 @@ impl CoreLiveness {
         Watched { pulse, poke: Box::new(poke) }
     }
 
-    /// Waits until no request to the core is open. openraft reports an error if the core leaves a request without an answer, and a clean
+    /// Waits until no request to the core is open. openraft reports an error if the core leaves a request without a response, and a clean
     /// stop must not log errors.
     pub(in crate::raft) async fn quiet(&self) {
         drop(self.question.lock().await);

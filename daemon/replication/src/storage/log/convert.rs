@@ -1,4 +1,4 @@
-//! Moves an LMDB log into segments, which all programs since 0.2.0 read.
+//! Moves an LMDB log into segments, which all binaries since 0.2.0 read.
 //!
 //! A crash is safe at every step: the copy is written beside the log, and one rename puts it in place. From then on the copy is the log.
 
@@ -28,7 +28,7 @@ pub(super) fn leave_note(path: &Path) -> Result<(), OpenError> {
         .map_err(|error| failed("write", &file)(io::Error::other(error)))
 }
 
-/// Moves the LMDB log into segments. The disk needs room for both.
+/// Moves the LMDB log into segments. The disk needs space for both.
 pub(super) fn convert(config: &LogConfig, metrics: &StorageMetrics) -> Result<(), OpenError> {
     let path = &config.path;
     let place = path.join("log.tmp");

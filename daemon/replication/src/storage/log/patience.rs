@@ -1,11 +1,11 @@
 //! Gives an election the time that it needs on slow disks, and between distant members.
 //!
 //! An election takes four flushes in a row: the candidate and then the voters flush the vote, and both flush it again when it has won. If
-//! that takes longer than the election timeout, each election is interrupted by the next one. So a node that has flushed a vote is patient
+//! that takes longer than the election timeout, each election is interrupted by the next one. So a node that has flushed a vote waits
 //! for some multiples of the time that this took: it neither asks for pre-votes nor answers them. On a fast disk, that is over long before
 //! the election timeout. The same holds for the round trips that the winner needs to connect to the voters.
 //!
-//! Patience only withholds messages, as the network may do at any time, so it cannot affect safety.
+//! The grace period only withholds messages, as the network may do at any time, so it cannot affect safety.
 
 use crate::raft_types::VOTE_TIMEOUT;
 use konsul_api::sync::lock;
@@ -14,9 +14,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// The number of flushes for which a node is patient. Each step of an election takes two at most, and flushes vary.
+/// The number of flushes for which a node waits. Each step of an election takes two at most, and flushes vary.
 const FLUSHES: u32 = 4;
-/// The number of round trips for which it is patient in addition: TCP, TLS, the greeting, the first heartbeat, and a reserve.
+/// The number of round trips for which it waits in addition: TCP, TLS, the greeting, the first heartbeat, and a reserve.
 const ROUND_TRIPS: u32 = 6;
 /// A connection that took longer was delayed by something other than distance, such as the lookup of a name.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(300);

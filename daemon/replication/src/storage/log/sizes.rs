@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-/// The precision of every answer.
+/// The precision of every response.
 const STEP_BYTES: u64 = 256 << 10;
 /// A run of consecutive entries from `first` to the next mark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

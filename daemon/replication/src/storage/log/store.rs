@@ -59,7 +59,7 @@ impl LogStore {
         self.shared.lock().vote
     }
 
-    /// Returns the patience of this node with elections, which each flush of a vote renews.
+    /// Returns the election grace period of this node, which each flush of a vote renews.
     pub fn patience(&self) -> &Patience {
         &self.shared.patience
     }

@@ -73,7 +73,7 @@ impl StateStore {
         self.generations.remove_others(Some(&keep)).map_err(io::Error::other)
     }
 
-    /// Installs a verified snapshot, and offers it to followers. Returns `false` if the disk has no room for it beside the old content.
+    /// Installs a verified snapshot, and offers it to followers. Returns `false` if the disk has no space for it beside the old content.
     pub(super) fn install_if_room(&self, verified: Verified) -> io::Result<bool> {
         let started = Instant::now();
         let installed = self.install(&verified);

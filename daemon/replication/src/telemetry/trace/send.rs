@@ -22,7 +22,7 @@ use tokio::time::{error::Elapsed, sleep, timeout};
 const BATCH_MAX: usize = 512;
 /// How long the first span of a batch waits for others.
 const COLLECT: Duration = Duration::from_secs(1);
-/// Time limit of one request with its answer.
+/// Time limit of one request with its response.
 const SEND_MAX: Duration = Duration::from_secs(5);
 
 /// Receives a message when all spans are sent.

@@ -119,7 +119,7 @@ pub(super) fn keep(
 }
 
 /// Keeps all values of a tree that is about to be deleted, or none of them. Unlike the deletion of one key, it never continues an earlier
-/// change by the same author, so the tree can be put back as a whole.
+/// change by the same author, so the tree can be restored as a whole.
 pub(super) fn delete_tree(w: &mut Writes<'_>, index: Index, prefix: &[u8]) -> Result<(), StateError> {
     if !w.history.is_on || tree_refusal(w, prefix)?.is_some() {
         return Ok(());

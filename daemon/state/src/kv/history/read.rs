@@ -91,7 +91,7 @@ pub(super) fn row(row: &[u8]) -> Result<ChangeRow<'_>, DecodeError> {
     Ok(ChangeRow { kind, stamp: stamp.ok_or(DecodeError::Invalid { what: "stamp" })?, old })
 }
 
-/// Checks that this program can read a row of the table of changes.
+/// Checks that this binary can read a row of the table of changes.
 pub(crate) fn check_change(record: &[u8]) -> Result<(), DecodeError> {
     decode(0, b"", record).map(drop)
 }

@@ -52,7 +52,7 @@ impl<'a> Stamp<'a> {
     }
 }
 
-/// Checks that this program can read the record of a key with its stamp.
+/// Checks that this binary can read the record of a key with its stamp.
 pub(crate) fn check_record(record: &[u8]) -> Result<(), DecodeError> {
     let stamp = Stamp::decode(Parts::decode(record)?.stamp)?;
     stamp.map_or(Ok(()), |stamp| stamp.author().map(drop))
