@@ -86,8 +86,8 @@ pub struct Expected {
 }
 
 impl PublicKeys {
-    /// Reads the JWKS document that issuers publish. Keys of unknown types, and those with invalid members, are ignored, as RFC 7517 demands in
-    /// section 5.
+    /// Reads the JWKS document that issuers publish. Keys of unknown types, and those with invalid fields, are ignored, as RFC 7517 demands
+    /// in section 5.
     pub fn of_jwks(text: &[u8]) -> Result<PublicKeys, JwtError> {
         let set: KeySet = serde_json::from_slice(text).map_err(|error| JwtError::KeySet(error.to_string()))?;
         let keys: Vec<Jwk> = set.keys.into_iter().filter_map(|key| serde_json::from_value(key).ok()).collect();

@@ -170,7 +170,7 @@ async fn run_agent(
     ended(if has_token && end == End::Left { End::StartsAgain } else { end }, &stop)
 }
 
-/// Returns the exit code, or starts this program again.
+/// Returns the exit code, or starts this binary again.
 fn ended(end: End, stop: &CancellationToken) -> ExitCode {
     match end {
         End::Requested => ExitCode::SUCCESS,
@@ -183,7 +183,7 @@ fn ended(end: End, stop: &CancellationToken) -> ExitCode {
     }
 }
 
-/// Starts this program again. Returns the exit code if the service manager does that.
+/// Starts this binary again. Returns the exit code if the service manager does that.
 fn start_again(stop: &CancellationToken) -> ExitCode {
     trace::flush();
     telemetry::flush();

@@ -79,7 +79,7 @@ pub fn hangups() -> Result<Hangups, ShutdownError> {
 
 impl Hangups {
     /// Waits for the next signal or request. Several signals in quick succession count as one. `None` stands for a signal, which
-    /// needs no answer.
+    /// needs no response.
     pub async fn next(&mut self) -> Option<ReloadAnswer> {
         tokio::select! {
             // `recv` returns `None` only when the runtime ends, and this task ends with it.

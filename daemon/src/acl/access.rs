@@ -1,4 +1,4 @@
-//! Looks up the rights of a client.
+//! Looks up the permissions of a client.
 
 use super::guard::{Denied, Guard, Watch};
 use super::issuers::Issuers;
@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// Number of clients whose compiled rights are cached. When it is reached, the cache is emptied; frequent clients soon fill it again.
+/// Number of clients whose compiled permissions are cached. When it is reached, the cache is emptied; frequent clients soon fill it again.
 const HOLDERS_MAX: usize = 10_000;
 /// The role in which `konsulctl migrate` stores the permissions of Consul's tokens for DNS.
 const DNS_ROLE: &str = "dns-as-in-consul";
@@ -29,11 +29,11 @@ pub enum Principal {
     Bearer([u8; 32]),
 }
 
-/// The client as far as the answer to a request depends on it. Clients with equal values share cached answers.
+/// The client as far as the response to a request depends on it. Clients with equal values share cached responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Caller {
     who: Principal,
-    /// The client's address. Set only while access control is in watch mode, which records the missing rights of each client.
+    /// The client's address. Set only while access control is in watch mode, which records the missing permissions of each client.
     from: Option<IpAddr>,
 }
 
@@ -44,7 +44,7 @@ impl Caller {
     }
 }
 
-/// The reason why the rights of a client could not be determined.
+/// The reason why the permissions of a client could not be determined.
 #[derive(Debug, thiserror::Error)]
 pub enum AccessError {
     /// The token was deleted, has expired, or never existed.
@@ -54,7 +54,7 @@ pub enum AccessError {
     State(#[from] StateError),
 }
 
-/// Looks up and caches the rights of all clients. Cheap to clone.
+/// Looks up and caches the permissions of all clients. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Access(Arc<Shared>);
 
@@ -68,7 +68,7 @@ struct Shared {
     known: Mutex<Known>,
 }
 
-/// Compiled rights as of one index. A value of `None` means that the token is unknown.
+/// Compiled permissions as of one index. A value of `None` means that the token is unknown.
 #[derive(Debug, Default)]
 struct Known {
     index: Index,
@@ -105,7 +105,7 @@ impl Access {
         Caller { from: from.filter(|_| self.0.is_watched.load(Ordering::Relaxed)), ..asker }
     }
 
-    /// Records a request that was refused for lack of a right.
+    /// Records a request that was refused for lack of a permission.
     pub fn refused(&self, denied: &Denied, from: Option<IpAddr>) {
         let Denied { accessor, missing } = denied.clone();
         self.0.refusals.note(Refusal { accessor, from, missing }, self.0.clock.wall().as_millis());
@@ -159,7 +159,7 @@ impl Access {
         if known.index < index || known.holders.len() >= HOLDERS_MAX {
             *known = Known { index, holders: HashMap::new() };
         }
-        // The view may be older than the cached rights.
+        // The view may be older than the cached permissions.
         if known.index == index {
             known.holders.insert(who, holder.clone());
         }

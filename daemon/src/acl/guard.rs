@@ -1,4 +1,4 @@
-//! The rights of one client as of one view of the state.
+//! The permissions of one client as of one view of the state.
 
 use super::refusals::{Missing, Refusal, Refusals};
 use crate::clock::Clock;
@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use uuid::Uuid;
 
-/// The error for a client that lacks a right.
+/// The error for a client that lacks a permission.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("Permission denied")]
 pub struct Denied {
     /// Accessor of the client's token.
     pub accessor: [u8; 16],
-    /// The right that the client lacks.
+    /// The permission that the client lacks.
     pub missing: Missing,
 }
 
@@ -35,9 +35,9 @@ pub struct Guard(Option<Judging>);
 #[derive(Debug, Clone)]
 struct Judging {
     holder: Arc<Holder>,
-    /// Index of the last change of the rights.
+    /// Index of the last change of the permissions.
     index: Index,
-    /// Set in watch mode: missing rights are recorded, and the request is allowed.
+    /// Set in watch mode: missing permissions are recorded, and the request is allowed.
     watch: Option<Watch>,
     /// Whether a list left out elements that the client may not see.
     has_hidden: Arc<AtomicBool>,
@@ -54,12 +54,12 @@ impl Guard {
     /// Allows everything, without any check.
     pub const OPEN: Guard = Guard(None);
 
-    /// Creates a guard that refuses requests for which the holder has no right. With `watch`, it allows them and only records them.
+    /// Creates a guard that refuses requests for which the holder has no permission. With `watch`, it allows them and only records them.
     pub(super) fn of(holder: Arc<Holder>, index: Index, watch: Option<Watch>) -> Guard {
         Guard(Some(Judging { holder, index, watch, has_hidden: Arc::default() }))
     }
 
-    /// Creates the same guard as that of the server which described these rights.
+    /// Creates the same guard as that of the server which described these permissions.
     pub fn from_agent_rights(rights: &AgentRights) -> Guard {
         if rights.open {
             return Guard::OPEN;
@@ -79,7 +79,7 @@ impl Guard {
         Guard::of(Arc::new(holder), Index::ZERO, None)
     }
 
-    /// Creates the guard for a client of a host without a server. In watch mode, missing rights are recorded in `refusals`.
+    /// Creates the guard for a client of an agent. In watch mode, missing permissions are recorded in `refusals`.
     pub fn on_agent(rights: &AgentRights, refusals: &Refusals, clock: Clock) -> Guard {
         if !rights.watched {
             return Guard::from_agent_rights(rights);
@@ -89,7 +89,7 @@ impl Guard {
         Guard(judging.map(|judging| Judging { watch, ..judging }))
     }
 
-    /// Describes the rights of the client for a host without a server, which checks them itself.
+    /// Describes the permissions of the client for an agent, which checks them itself.
     pub fn agent_rights(&self) -> AgentRights {
         let Some(Judging { holder, watch, .. }) = &self.0 else {
             return AgentRights { open: true, ..AgentRights::default() };
@@ -116,8 +116,8 @@ impl Guard {
         self.0.is_none()
     }
 
-    /// Returns the index of the last change of the rights; 0 if nothing is checked. A cached answer remains valid for the same client as
-    /// long as this index is the same.
+    /// Returns the index of the last change of the permissions; 0 if nothing is checked. A cached response remains valid for the same
+    /// client as long as this index is the same.
     pub fn index(&self) -> Index {
         self.0.as_ref().map_or(Index::ZERO, |judging| judging.index)
     }
@@ -133,13 +133,13 @@ impl Guard {
         Some(Duration::from_millis(expires_ms.saturating_sub(now_ms)))
     }
 
-    /// Checks whether the client has this right. The name is empty for a `Resource` without names.
+    /// Checks whether the client has this permission. The name is empty for a `Resource` without names.
     pub fn require(&self, resource: Resource, name: &[u8], level: Level) -> Result<(), Denied> {
         let missing = || Missing::of(resource, name, false, level);
         self.judge(|rights| rights.allows(resource, name, level), missing)
     }
 
-    /// Returns whether the client has this right, without recording a missing one: for callers that also accept another right.
+    /// Returns whether the client has this permission, without recording a missing one: for callers that also accept another permission.
     pub fn allows(&self, resource: Resource, name: &[u8], level: Level) -> bool {
         self.0.as_ref().is_none_or(|judging| judging.holder.rights.allows(resource, name, level))
     }
@@ -150,8 +150,8 @@ impl Guard {
         self.0.as_ref().is_none_or(|judging| judging.holder.rights.rules().iter().any(grants))
     }
 
-    /// Like `require`, but for access control itself, and also enforced in watch mode. Otherwise any client could give itself rights there,
-    /// and keep them later.
+    /// Like `require`, but for access control itself, and also enforced in watch mode. Otherwise any client could give itself permissions
+    /// there, and keep them later.
     pub fn require_strictly(&self, level: Level) -> Result<(), Denied> {
         self.insist(Resource::Acl, b"", level)
     }
@@ -199,7 +199,7 @@ impl Guard {
         holder.rights.allows_reading_tree(Resource::Key, prefix)
     }
 
-    /// Marks the answer as one that may lack elements which the client may not see.
+    /// Marks the response as one that may lack elements which the client may not see.
     pub fn hide(&self) {
         self.0.iter().for_each(|judging| judging.has_hidden.store(true, Ordering::Relaxed));
     }
@@ -225,7 +225,7 @@ impl Guard {
     }
 
     /// Returns whether the client may see an element of a list. Leaving it out is not a refusal. In watch mode it is shown, and the missing
-    /// right is recorded for all resources of that kind, or for the key's top-level folder.
+    /// permission is recorded for all resources of that kind, or for the key's top-level prefix.
     fn shows(&self, resource: Resource, name: &[u8]) -> bool {
         let missing = || {
             let folder = name.iter().position(|byte| *byte == b'/').filter(|_| resource == Resource::Key);

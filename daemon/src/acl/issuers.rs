@@ -22,7 +22,7 @@ const KEPT_MAX: Duration = Duration::from_secs(3600);
 const AGAIN: Duration = Duration::from_secs(30);
 /// How long a failed fetch is reported to other logins that waited for it.
 const SHARED: Duration = Duration::from_secs(2);
-/// Time limit for one answer of an issuer.
+/// Time limit for one response of an issuer.
 const PATIENCE: Duration = Duration::from_secs(5);
 const BYTES_MAX: usize = 1 << 20;
 /// Number of issuers whose keys are cached. When it is reached, the cache is emptied; keys in use are soon fetched again.

@@ -16,7 +16,7 @@ const LEEWAY: Duration = Duration::from_secs(60);
 pub(super) enum KeySource {
     /// The method itself contains the keys.
     Here(PublicKeys),
-    /// A key set at this address. These authorities verify the server's certificate; those of the system if the list is empty.
+    /// A key set at this address. These CAs verify the server's certificate; those of the system if the list is empty.
     Jwks(String, Vec<CertificateDer<'static>>),
     /// The key set that the issuer's description (OpenID Connect discovery) at this address names.
     Discovery(String, Vec<CertificateDer<'static>>),

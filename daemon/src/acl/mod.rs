@@ -1,8 +1,8 @@
 //! Access control: identifies clients and decides what they may do.
 //!
-//! Rights are read from the same [`konsul_state::View`] as the data, so they are as current as the answer. `konsul-state` contains the
-//! rules themselves; this module caches the compiled rights of each token until something changes. A login exchanges a signed token, whose
-//! issuer a [`Method`] names, for a token of the cluster.
+//! Permissions are read from the same [`konsul_state::View`] as the data, so they are as current as the response. `konsul-state` contains
+//! the rules themselves; this module caches the compiled permissions of each token until something changes. A login exchanges a signed
+//! token, whose issuer a [`Method`] names, for a token of the cluster.
 //!
 //! Knows nothing about: the API, DNS, Raft.
 

@@ -1,4 +1,4 @@
-//! Records which rights clients lacked, so that operators can write policies from that.
+//! Records which permissions clients lacked, so that operators can write policies from that.
 
 use konsul_api::sync::lock;
 use konsul_api::time::rfc3339;
@@ -12,17 +12,17 @@ use uuid::Uuid;
 
 /// Number of different refusals that a node remembers. Beyond it, the oldest is dropped; those without a known token are dropped last.
 const REFUSALS_MAX: usize = 1_000;
-/// Number of refused keys and folders below one folder that are listed for a client. Beyond it, they are combined into the folder.
+/// Number of refused keys and prefixes below one prefix that are listed for a client. Beyond it, they are combined into the prefix.
 const IN_FOLDER_MAX: usize = 8;
 
-/// A right that a request needed.
+/// A permission that a request needed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Missing {
     /// The kind of resource.
     pub resource: Resource,
     /// Name of the resource; empty for kinds without names.
     pub name: Box<str>,
-    /// Whether `name` is a prefix, and the right covers all resources that begin with it.
+    /// Whether `name` is a prefix, and the permission covers all resources that begin with it.
     pub is_prefix: bool,
     /// The level of access.
     pub level: Level,
@@ -45,7 +45,7 @@ impl Missing {
 }
 
 impl Refusal {
-    /// Returns the same refusal for the folder that contains this key or folder.
+    /// Returns the same refusal for the prefix that contains this key or prefix.
     fn above(&self) -> Option<Refusal> {
         let Missing { resource, name, is_prefix, level } = &self.missing;
         let name = if *is_prefix { name.strip_suffix('/').unwrap_or(name) } else { name };
@@ -61,7 +61,7 @@ impl Refusal {
     }
 }
 
-/// Writes the right in the form `key:write app/a`.
+/// Writes the permission in the form `key:write app/a`.
 impl fmt::Display for Missing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Missing { resource, name, is_prefix, level } = self;
@@ -73,14 +73,14 @@ impl fmt::Display for Missing {
     }
 }
 
-/// A right that a client lacked.
+/// A permission that a client lacked.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Refusal {
     /// Accessor of the client's token.
     pub accessor: [u8; 16],
     /// Address of the client, if it is known.
     pub from: Option<IpAddr>,
-    /// The right that it lacked.
+    /// The permission that it lacked.
     pub missing: Missing,
 }
 
@@ -171,7 +171,7 @@ impl Refusals {
         self.all().into_iter().map(listed).collect()
     }
 
-    /// Records what a host without a server has refused. `from`: its address.
+    /// Records what an agent has refused. `from`: its address.
     pub fn learn(&self, list: &[konsul_api::acl::Refusal], from: Option<IpAddr>, now_ms: u64) {
         for refusal in list {
             let kind = Resource::of_word(&refusal.resource).zip(Level::of_word(&refusal.access));

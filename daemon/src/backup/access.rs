@@ -106,7 +106,7 @@ fn steps(archive: &View) -> Result<[Vec<Change>; 3], StateError> {
         if token.accessor == ANONYMOUS {
             anonymous = token;
         } else {
-            // The key that could open the sealed copy of the secret is lost with the old cluster's authority.
+            // The key that could open the sealed copy of the secret is lost with the old cluster's CA.
             holders.push(Change::of(&AclWrite::Token(AclToken { sealed: &[], ..token })));
         }
     }

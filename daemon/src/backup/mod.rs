@@ -4,7 +4,7 @@
 //! length and SHA-256 of the content. The SHA-256 of the head follows it. That hash identifies the whole archive, because the head includes
 //! the hash of the content.
 //!
-//! An archive contains exactly the state. The keys of the cluster's authority are in the state only in sealed form, and so they are in the
+//! An archive contains exactly the state. The keys of the cluster's CA are in the state only in sealed form, and so they are in the
 //! archive.
 
 mod access;

@@ -1,23 +1,23 @@
-//! Decides whether the state at a requested moment is certainly known, and which log entries belong to it. Every command that takes a
-//! moment relies on this.
+//! Decides whether the state at a requested point in time is certainly known, and which log entries belong to it. Every command that takes
+//! a point in time relies on this.
 //!
-//! A moment is known only if the log also has something later: a later entry, or proof that the log ends where the cluster is now.
+//! A point in time is known only if the log also has something later: a later entry, or proof that the log ends where the cluster is now.
 //! Otherwise entries may be missing, and an older state would be taken for the requested one.
 //!
 //! Entries have the time of a leader's clock, which may be wrong. Their cluster clock never goes back, so it shows which entries were
-//! accepted later than their leader's clock says. A moment in between is refused. The exception is a clock that was far behind and then
-//! returned, as after a start with an empty battery: it is the wrong one, and casts no doubt on the time before.
+//! accepted later than their leader's clock says. A point in time in between is refused. The exception is a clock that was far behind and
+//! then returned, as after a start with an empty battery: it is the wrong one, and casts no doubt on the time before.
 
 use konsul_api::{archive::LOG_ENDS, time::rfc3339};
 use konsul_state::Times;
 
-/// The clocks of successive leaders may differ by this much without any doubt about a moment. `konsulctl doctor` reports larger
+/// The clocks of successive leaders may differ by this much without any doubt about a point in time. `konsulctl doctor` reports larger
 /// differences.
 const SKEW_MS: u64 = 3_000;
 /// Leaders may alternate whose clocks differ by hours, and either may be right. A clock that is further behind has lost its date.
 const BEHIND_MS_MAX: u64 = 24 * 3_600_000;
 
-/// The requested moment.
+/// The requested point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Until {
     /// The end of the available log.
@@ -45,7 +45,7 @@ pub(super) struct Stamp {
     pub accepted: Accepted,
 }
 
-/// The state at the requested moment.
+/// The state at the requested point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reached {
     /// The last entry that is part of the state.
@@ -56,7 +56,7 @@ pub struct Reached {
     pub beyond: u64,
 }
 
-/// The reason why the state at a moment is not known.
+/// The reason why the state at a point in time is not known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unknown {
     #[error("the base archive is newer than the requested time")]
@@ -79,7 +79,7 @@ fn accepted(time_ms: u64) -> String {
     if time_ms == 0 { String::new() } else { format!(", accepted at {}", rfc3339(time_ms)) }
 }
 
-/// Searches a log for a moment, entry by entry.
+/// Searches a log for a point in time, entry by entry.
 #[derive(Debug, Clone)]
 pub(super) struct Search {
     until: Until,
@@ -93,9 +93,9 @@ pub(super) struct Search {
     /// The largest difference of a leader's clock and the cluster clock until now. It grows while all nodes are stopped, and never shrinks
     /// unless a clock is wrong.
     lead_ms: u64,
-    /// The first and last entry of which the times do not prove on which side of the moment they are.
+    /// The first and last entry of which the times do not prove on which side of the point in time they are.
     doubtful: Option<(u64, u64)>,
-    /// The first and last entry after the moment whose clock was far behind, unless the clock has returned since.
+    /// The first and last entry after the point in time whose clock was far behind, unless the clock has returned since.
     far_behind: Option<(u64, u64)>,
 }
 
@@ -151,7 +151,7 @@ impl Search {
         }
     }
 
-    /// Records whether the times of this entry leave open on which side of the moment it is.
+    /// Records whether the times of this entry leave open on which side of the point in time it is.
     fn note_doubt(&mut self, index: u64, times: Times, wanted_ms: u64) {
         if times.wall_ms > wanted_ms {
             if lead_ms(times).saturating_add(SKEW_MS) >= self.lead_ms {

@@ -1,4 +1,4 @@
-//! Restores the state of an earlier moment from a base archive and the log that follows it.
+//! Restores the state of an earlier point in time from a base archive and the log that follows it.
 
 use super::archive::{Archive, Made, MakeError, Maker, Restored, make};
 use super::chain::{Break, Chain, ChainError};
@@ -12,7 +12,7 @@ use std::fs::File;
 /// Commands that are applied in one transaction.
 const TOGETHER: usize = 2_000;
 
-/// The reason why a moment cannot be restored.
+/// The reason why a point in time cannot be restored.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayError {
     #[error(transparent)]
@@ -30,8 +30,8 @@ pub enum ReplayError {
     Incomplete { source: Break },
 }
 
-/// Finds the moment in the log that follows the archive. `present` is the last entry that the cluster has applied by now, if known. Damage
-/// after the moment is ignored.
+/// Finds the point in time in the log that follows the archive. `present` is the last entry that the cluster has applied by now, if known.
+/// Damage after the point in time is ignored.
 pub fn find(
     base: &Archive,
     log: &mut Chain,
@@ -51,7 +51,7 @@ pub fn find(
     }
 }
 
-/// Applies the log to a restored base archive, up to the moment.
+/// Applies the log to a restored base archive, up to the point in time.
 pub fn replay(restored: &Restored, log: &mut Chain, reached: Reached) -> Result<(), ReplayError> {
     log.walk(|entries| {
         let wanted = entries.iter().take_while(|entry| entry.log_id.index <= reached.index).count();
@@ -85,7 +85,7 @@ fn apply(store: &Store, entries: &[Entry]) -> Result<(), StateError> {
     Ok(())
 }
 
-/// Creates an archive of the reached state, as if it had been made at that moment.
+/// Creates an archive of the reached state, as if it had been made at that point in time.
 pub fn archive_of(restored: &Restored, base: &Archive, reached: Reached, content: File) -> Result<Made, ReplayError> {
     let maker = Maker {
         cluster_id: base.header.cluster_id,

@@ -1,7 +1,7 @@
 //! Replaces the content of a running cluster. The entries are staged through the log, and one log entry puts them in place on all nodes at
 //! once.
 //!
-//! A restore brings back only what users store here. The cluster's own records (members, authority, tokens, audit) belong to the running
+//! A restore brings back only what users store here. The cluster's own records (members, CA, tokens, audit) belong to the running
 //! cluster and stay. Sessions are not restored, and those that hold keys now end with the content that is replaced.
 
 use super::held_keys::{EphemeralKeys, holders};

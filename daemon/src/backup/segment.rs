@@ -154,7 +154,7 @@ pub(super) fn command(entry: &Entry) -> Option<&Bytes> {
     }
 }
 
-/// Returns the index and time of an entry, which the search for a moment needs.
+/// Returns the index and time of an entry, which the search for a point in time needs.
 pub(super) fn stamp_of(entry: &Entry) -> Stamp {
     let accepted = match command(entry).map(|command| times_of(command)) {
         Some(Some(times)) => Accepted::At(times),

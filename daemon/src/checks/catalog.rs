@@ -99,11 +99,11 @@ pub enum CatalogError {
     /// The catalog refused the change. The same change will be refused again until other rows change.
     #[error(transparent)]
     Refused(#[from] NotApplied),
-    /// This host may not make the change. The same change will be refused again until the rights of the host change.
+    /// This host may not make the change. The same change will be refused again until the permissions of the host change.
     #[error("{text}")]
     Denied {
         text: String,
-        /// The right that is missing, for example `service:write web`; `None`: no right would allow the change.
+        /// The permission that is missing, for example `service:write web`; `None`: no permission would allow the change.
         missing: Option<String>,
     },
     /// The catalog cannot be reached at present, or the outcome of a write is unknown. The cause depends on where the catalog is.

@@ -129,7 +129,7 @@ impl CheckScheduler {
             }
             None => drop(self.look().await),
         }
-        // A caller that gave up needs no answer.
+        // A caller that gave up needs no response.
         done.send(()).unwrap_or(());
     }
 
@@ -226,7 +226,7 @@ impl CheckScheduler {
         }
         let carried_out = match allowed {
             Ok(job) => runner::carry_out(Task { means, live: to, job }),
-            // A check that cannot be carried out must not pass.
+            // A check that cannot be run must not pass.
             Err(why) => {
                 tracing::warn!(check = live.id(), why, "a check is not executed");
                 runner::keep(means.home, to, Found::critical(why))

@@ -31,7 +31,7 @@ pub(super) struct Home {
     pub(super) node: Arc<str>,
 }
 
-/// A check that this host carries out.
+/// A check that this host runs.
 pub(super) struct CheckState {
     id: String,
     newest: Mutex<Found>,

@@ -135,7 +135,7 @@ struct Shared {
     config: AgentConfig,
     hold: Duration,
     reload: ReloadRequests,
-    /// Checks that this host carries out, by id.
+    /// Checks that this host runs, by id.
     live: Mutex<HashMap<String, Arc<CheckState>>>,
     refresh: mpsc::Sender<Refresh>,
     /// `None`: the files have not been read yet.
@@ -155,11 +155,11 @@ pub struct ChecksTask {
 /// The maximum time between two reads of the catalog.
 const LOOK: Duration = Duration::from_secs(30);
 
-/// Capacity of the queue of requests to read the catalog. Further requests wait for a free place.
+/// Capacity of the queue of requests to read the catalog. Further requests wait for a free slot.
 const REQUESTS_MAX: usize = 64;
 
 impl ChecksTask {
-    /// Carries out the checks of this host until `stop`. The files are read in parallel, because there may be thousands.
+    /// Runs the checks of this host until `stop`. The files are read in parallel, because there may be thousands.
     pub async fn run(self, stop: CancellationToken) {
         let ChecksTask { agent, keeper, requests } = self;
         let reader = agent.clone();

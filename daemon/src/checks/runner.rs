@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 
-/// Maximum number of concurrent programs. Checks that wait for a place are visible in the metrics.
+/// Maximum number of concurrent programs. Checks that wait for a slot are visible in the metrics.
 const PROGRAMS_MAX: usize = 64;
 /// Maximum number of concurrent probes over the network, and the part (1/4) of this process's descriptors that they may use.
 const SOCKETS_MAX: u64 = 4096;
@@ -89,7 +89,7 @@ fn tell(reported: Result<(), CatalogError>) {
     }
 }
 
-/// Reports a fixed result, for a check that is not carried out.
+/// Reports a fixed result, for a check that is not run.
 pub(super) fn keep(home: Home, live: Arc<CheckState>, found: Found) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         loop {
@@ -102,7 +102,7 @@ pub(super) fn keep(home: Home, live: Arc<CheckState>, found: Found) -> BoxFuture
     })
 }
 
-/// Carries out a check until the returned future is dropped. The future is on the heap, and each type of check has its own: a host may have
+/// Runs a check until the returned future is dropped. The future is on the heap, and each type of check has its own: a host may have
 /// thousands of TTL checks, which need much less memory than probes.
 pub(super) fn carry_out(task: Task) -> BoxFuture<'static, ()> {
     let Task { means, live, job } = task;
@@ -126,7 +126,7 @@ pub(super) fn carry_out(task: Task) -> BoxFuture<'static, ()> {
     }
 }
 
-/// Carries out a check whose service is probed at an interval.
+/// Runs a check whose service is probed at an interval.
 async fn poll(task: Task) {
     let Task { means, live, job } = &task;
     let interval = if job.interval.is_zero() { UNIT_INTERVAL } else { job.interval };
@@ -171,7 +171,7 @@ async fn poll(task: Task) {
     }
 }
 
-/// Carries out a TTL check: it becomes critical when no client reports in time.
+/// Runs a TTL check: it becomes critical when no client reports in time.
 async fn expire(home: Home, live: Arc<CheckState>) {
     loop {
         let end = live.end();

@@ -1,4 +1,4 @@
-//! The checks that this host carries out, by id and by service.
+//! The checks that this host runs, by id and by service.
 
 use super::catalog::Part;
 use super::files::lower;
@@ -6,7 +6,7 @@ use konsul_state::Check;
 use std::collections::{HashMap, HashSet};
 use tokio_util::sync::CancellationToken;
 
-/// A check that is carried out, or refused.
+/// A check that is run, or refused.
 pub(super) struct Running {
     pub(super) job: String,
     pub(super) service_id: String,

@@ -1,4 +1,4 @@
-//! Finds copies of a host with an agent, such as cloned virtual machines. A copy has the identity of the first host, so two processes send
+//! Finds copies of an agent, such as cloned virtual machines. A copy has the identity of the first host, so two processes send
 //! heartbeats in its name.
 //!
 //! After a restart, the old process is never heard again. If two processes are heard at the same time, the one that started later runs on

@@ -27,7 +27,7 @@ pub struct AgentIdentity {
     pub cluster_id: [u8; 16],
     /// The name of the host.
     pub name: String,
-    /// SHA-256 of the public key of the cluster's authority, by which the agent recognizes servers.
+    /// SHA-256 of the public key of the cluster's CA, by which the agent recognizes servers.
     pub pin: [u8; 32],
     /// Addresses of the servers, `host:port`.
     pub servers: Vec<String>,
@@ -100,7 +100,7 @@ impl AgentIdentity {
 /// A host that asks to be admitted.
 struct Candidate<'t> {
     token: &'t Token,
-    /// The key of the cluster's authority, according to the token.
+    /// The key of the cluster's CA, according to the token.
     pin: [u8; 32],
     me: Applicant,
 }
@@ -160,7 +160,7 @@ pub async fn join(way: &JoinParameters<'_>, name: &str, data_dir: &Path) -> Resu
 
 impl Candidate<'_> {
     fn new<'t>(token: &'t Token, name: &str, data_dir: &Path) -> Result<Candidate<'t>, EnterError> {
-        // The key is the same after a crash, so that a host that missed the answer is not refused because of its own name.
+        // The key is the same after a crash, so that a host that missed the response is not refused because of its own name.
         let key = IdentityFiles::in_data_dir(data_dir).joining_key();
         Candidate::with_key(token, name, key.map_err(|error| EnterError::Failed { why: chain(&error) })?)
     }

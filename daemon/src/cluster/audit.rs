@@ -159,7 +159,7 @@ impl Audit {
         self.queue(event);
     }
 
-    /// Records that a request of an API client was refused, or that the client disconnected before the answer. The first attempts get
+    /// Records that a request of an API client was refused, or that the client disconnected before the response. The first attempts get
     /// rows, and the others are counted.
     pub fn attempted(&self, event: Event) {
         if event.outcome == Outcome::Done || self.lock().denied.has_row(&event, "") {
@@ -194,7 +194,7 @@ impl Audit {
         self.event(Event { event: event::CLUSTER_INIT, who, from, what, outcome: Outcome::Done });
     }
 
-    /// Records that a node joined. `by` describes what admitted it. The node id of a host with an agent is 0.
+    /// Records that a node joined. `by` describes what admitted it. The node id of an agent is 0.
     pub fn granted(&self, from: &str, name: &str, by: &str, node_id: u64) {
         self.shared.metrics.join(JoinMetric::Granted);
         let (who, from) = (name.to_owned(), from.to_owned());

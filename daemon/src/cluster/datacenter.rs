@@ -11,7 +11,7 @@ use konsul_state::{Decode, DecodeError, Encode, Reader, Writer};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The request for the name that a member uses, and the first byte of the answer.
+/// The request for the name that a member uses, and the first byte of the response.
 pub const MARK: u8 = b'd';
 /// A member that does not answer must not delay the list of problems.
 const ASK_TIMEOUT: Duration = Duration::from_millis(300);

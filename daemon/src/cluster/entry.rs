@@ -1,6 +1,6 @@
 //! Brings a node that is in no cluster into one: it forms a new cluster, or joins one with a token.
 //!
-//! A join token means that the cluster exists, and names its authority. With a bootstrap token there is no cluster yet: the nodes
+//! A join token means that the cluster exists, and names its CA. With a bootstrap token there is no cluster yet: the nodes
 //! that hold the token find each other, and the reachable one with the lowest address forms the cluster, once. Before that, a majority
 //! of as many nodes as the token says must answer that they are in no cluster and let this node form one (see `founder`).
 
@@ -87,7 +87,7 @@ pub fn sealing_keys(data_dir: &Path, file: Option<&Path>) -> Result<SealingKeys,
 }
 
 impl Newcomer {
-    /// Creates a cluster with its authority, and this node's certificate. Everything is on disk when this returns.
+    /// Creates a cluster with its CA, and this node's certificate. Everything is on disk when this returns.
     pub fn found(&self, now_ms: u64) -> Result<Entry, FoundError> {
         let rpc = local::advertised(self.rpc.as_deref(), self.listen, None)?;
         let cluster_id = uuid::Uuid::new_v4().into_bytes();

@@ -96,7 +96,7 @@ pub struct EntryRequests {
     queue: mpsc::Receiver<EntryRequest>,
 }
 
-/// Creates both sides of a lobby.
+/// Creates both sides of the channel for entry requests.
 pub fn lobby() -> (EntryHandle, EntryRequests) {
     // With a capacity of one, a second client gets the error that the node is busy.
     let (wishes, queue) = mpsc::channel(1);

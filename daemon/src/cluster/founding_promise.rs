@@ -154,7 +154,7 @@ mod tests {
         }
     }
 
-    /// Runs one step of node `n`: its next request, or the evaluation of the answers. Returns whether it forms a cluster.
+    /// Runs one step of node `n`: its next request, or the evaluation of the responses. Returns whether it forms a cluster.
     fn step(nodes: &mut [Node], n: usize, reached: bool, now: u64) -> bool {
         if nodes[n].in_cluster {
             return false;

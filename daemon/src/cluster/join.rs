@@ -1,4 +1,4 @@
-//! The request of a node that wants to become a member without a token, and the answer.
+//! The request of a node that wants to become a member without a token, and the response.
 
 use super::datacenter::ToldDatacenter;
 use crate::raft::{SupportedVersions, ToldVersion};
@@ -16,13 +16,13 @@ pub struct JoinRequest {
     pub http: String,
     /// Whether it forms the cluster if a majority of the peers is in none and promises not to form one.
     pub former: bool,
-    /// The cluster versions that its program supports.
+    /// The cluster versions that its binary supports.
     pub understands: SupportedVersions,
     /// The name of the datacenter in its configuration.
     pub datacenter: ToldDatacenter,
 }
 
-/// The answer to a [`JoinRequest`].
+/// The response to a [`JoinRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JoinAnswer {
     /// The node is a learner from now on, and becomes a voter once it has caught up.
@@ -70,7 +70,7 @@ impl JoinAnswer {
     }
 }
 
-/// Reads a message. Later programs may append something to it.
+/// Reads a message. Later versions may append something to it.
 fn read<'a, T: Decode<'a>>(bytes: &'a [u8], name: &'static str) -> Result<T, DecodeError> {
     let mut from = Reader::new(bytes);
     from.version(name, VERSION)?;

@@ -1,4 +1,4 @@
-//! When each host with an agent was heard last. No heartbeat enters the log: each server notes the requests of the agents that are
+//! When each agent was heard last. No heartbeat enters the log: each server notes the requests of the agents that are
 //! connected to it, and reports them to the leader. The leader answers which agents run on copies of a host, and which may do so. Every
 //! server refuses the heartbeats of copies, and takes no changes from an agent before it is known to be none.  Knows nothing about: the
 //! catalog, HTTP.
@@ -48,7 +48,7 @@ struct Settled {
     until: Timestamp,
 }
 
-/// The hosts with an agent that were heard lately. Cheap to clone.
+/// The agents that were heard lately. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct AgentLiveness {
     clock: Clock,
@@ -193,7 +193,7 @@ impl AgentLiveness {
     }
 
     /// Returns a report about the hosts that were heard since this time; `None`: no host was heard lately. A report without hosts is sent,
-    /// too, because the answer names copies.
+    /// too, because the response names copies.
     fn report(&self, since: Timestamp) -> Option<Vec<u8>> {
         let now = self.clock.now();
         let mut heard = lock(&self.heard);
@@ -218,7 +218,7 @@ impl AgentLiveness {
         Some(out.into_vec())
     }
 
-    /// Notes the hosts in the report of another server. The answer contains the findings.
+    /// Notes the hosts in the report of another server. The response contains the findings.
     pub fn answer(&self, report: &[u8]) -> Bytes {
         match decode_report(report) {
             Ok(hosts) => hosts.into_iter().for_each(|Reported { name, processes }| {
@@ -287,7 +287,7 @@ fn decode_report(report: &[u8]) -> Result<Vec<Reported<'_>>, DecodeError> {
 }
 
 impl Findings {
-    /// Encodes the answer to a report.
+    /// Encodes the response to a report.
     fn encode(&self) -> Bytes {
         let mut out = Writer::new();
         out.u8(VERSION);

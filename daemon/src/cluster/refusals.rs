@@ -62,7 +62,7 @@ pub async fn clear_others(consensus: &Consensus) {
     ask_others(consensus, &CLEAR).await;
 }
 
-/// Returns the name of each other member, and its answer if there is one.
+/// Returns the name of each other member, and its response if there is one.
 async fn ask_others(consensus: &Consensus, request: &[u8]) -> Vec<(String, Option<Recorded>)> {
     let status = consensus.status();
     let myself = status.node.id;

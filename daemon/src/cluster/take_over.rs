@@ -90,7 +90,7 @@ impl TakeOver {
     }
 }
 
-/// The fork at the end of the answer to a joining node, where versions before 0.4.0 ignore it. `None`: the sender knows none.
+/// The fork at the end of the response to a joining node, where versions before 0.4.0 ignore it. `None`: the sender knows none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ToldFork(pub Option<Fork>);
 

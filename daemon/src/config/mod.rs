@@ -1,4 +1,4 @@
-//! Reads the configuration and returns either a valid [`Config`], or every problem with its place. This module does not depend on
+//! Reads the configuration and returns either a valid [`Config`], or every problem with its location. This module does not depend on
 //! how the other parts use their settings.
 //!
 //! One table (`keys`) declares every key. The file, the environment and the flags are layers of settings over its defaults.
@@ -114,7 +114,7 @@ pub struct TlsSection {
     pub mode: TlsMode,
     /// The oldest TLS version that is accepted.
     pub min_version: TlsVersion,
-    /// Certificates that the operator provides, if all three files are configured. Without them, the cluster's own authority issues
+    /// Certificates that the operator provides, if all three files are configured. Without them, the cluster's own CA issues
     /// certificates.
     pub files: Option<TlsConfig>,
 }
@@ -141,7 +141,7 @@ pub struct ClusterSection {
     pub session_ttl_min: Duration,
     /// Retention of audit rows; zero: until the maximum number is reached.
     pub audit_keep: Duration,
-    /// Lifetime of the certificates that the cluster's own authority issues.
+    /// Lifetime of the certificates that the cluster's own CA issues.
     pub certificate_life: Duration,
     /// The file with the sealing key, if it is kept outside the node; `None`: the key is in the data directory.
     pub sealing_key_file: Option<PathBuf>,

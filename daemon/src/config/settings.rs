@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 
-/// The place where a value was set.
+/// The location where a value was set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Origin {
     Default,
@@ -17,11 +17,11 @@ pub(super) enum Origin {
     Flag { name: String },
 }
 
-/// A problem: its place, its description, and how to solve it.
+/// A problem: its location, its description, and how to solve it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     place: String,
-    /// The line in a file; 0 in other places.
+    /// The line in a file; 0 in other locations.
     pub(super) line: usize,
     text: String,
 }

@@ -82,7 +82,7 @@ impl Check<'_> {
         (self.settings.origin(key) != Origin::Default).then(|| self.get(key))
     }
 
-    /// Reports a problem at the place where this key was set.
+    /// Reports a problem at the location where this key was set.
     fn refuse(&mut self, key: &Key, text: impl Into<String>) {
         self.problems.push(Problem::of(key, &self.settings.origin(key), text));
     }
@@ -222,7 +222,7 @@ impl Check<'_> {
         PeerSection { listen: Some(listen), address: listen, advertise }
     }
 
-    /// Checks that a cluster that is entered by `init` or a token can use its own authority.
+    /// Checks that a cluster that is entered by `init` or a token can use its own CA.
     fn entry(&mut self, peers: &[StaticPeer], tls: &TlsSection, form: Form, has_token: bool) {
         if !peers.is_empty() || !(form.waits() || has_token) {
             return;

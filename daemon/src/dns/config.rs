@@ -37,7 +37,7 @@ pub struct Recursion {
     pub clients: Vec<IpNet>,
 }
 
-/// The keys about the content of answers that the configuration of a host sets itself. A server answers the clients of a host without a server
+/// The keys about the content of answers that the configuration of a host sets itself. A server answers the clients of an agent
 /// by these, and by its own values for the others.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct DnsOverrides {

@@ -1,4 +1,4 @@
-//! The format in which a server sends a host without a server the answers to its questions, and each answer again when it changes.
+//! The format in which a server sends an agent the answers to its questions, and each answer again when it changes.
 //!
 //! The host sends its queries, each preceded by its length, as over TCP. The response is a stream of frames, each preceded by its length. The
 //! first one has the limits for replies over UDP. Each of the others has the number of a query and the answer to it.

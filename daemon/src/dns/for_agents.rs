@@ -1,4 +1,4 @@
-//! Answers the queries of hosts without a server, and sends them each change of the answers that they follow.
+//! Answers the queries of agents, and sends them each change of the answers that they follow.
 //!
 //! One thread does this for all hosts, so their queries delay neither requests nor heartbeats. Subscriptions take turns of equal length, and
 //! use half of its time at most. So a host with expensive questions delays mainly its own answers.
@@ -26,7 +26,7 @@ use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-/// Requests that wait for the thread. Further ones wait for a place.
+/// Requests that wait for the thread. Further ones wait for a slot.
 const JOBS_MAX: usize = 1_024;
 /// The most configurations of hosts for which a resolver is kept.
 const RESOLVERS_MAX: usize = 64;
@@ -42,11 +42,11 @@ const CONFIRM_INTERVAL: Duration = Duration::from_secs(10);
 /// It is confirmed sooner after the first answers, because the host may have newer ones from forwarded queries.
 const CONFIRM_FIRST: Duration = Duration::from_millis(250);
 
-/// The DNS interface for hosts without a server. Cheap to clone.
+/// The DNS interface for agents. Cheap to clone.
 #[derive(Clone)]
 pub struct AgentDns(mpsc::Sender<(AskingHost, Job)>);
 
-/// A host without a server.
+/// An agent.
 pub struct AskingHost {
     pub name: String,
     /// The keys that its configuration sets; `None`: its version does not send them, and cannot read the source of an answer.

@@ -1,4 +1,4 @@
-//! The DNS interface of a host without a server. It answers repeated questions itself, from answers that a server keeps up to date, and forwards
+//! The DNS interface of an agent. It answers repeated questions itself, from answers that a server keeps up to date, and forwards
 //! the others. While no server answers, it returns the last answer.
 
 use super::answer_store::{AnswerStore, Forwarded, Moment, UNUSED_MAX, may_use_token};
@@ -49,10 +49,10 @@ const GATHER_MIN: Duration = Duration::from_secs(1);
 const GATHER_MAX: Duration = Duration::from_secs(30);
 /// Pause after a server has stopped to send answers.
 const PAUSE_S: Range<f64> = 0.1..1.0;
-/// Pause after a server has refused the questions. Programs before 0.3.0 do not know them.
+/// Pause after a server has refused the questions. Versions before 0.3.0 do not know them.
 const REFUSED: Duration = Duration::from_secs(60);
 
-/// The parts of the DNS interface of a host without a server.
+/// The parts of the DNS interface of an agent.
 pub struct ForwarderParts {
     pub sockets: Sockets,
     pub config: DnsConfig,
@@ -140,7 +140,7 @@ async fn forward_all(
             replies.send(&forwarder.admission, query, &mut reply, arrived).await;
             continue;
         };
-        // Not waiting for a place, because the next queries may need no server.
+        // Not waiting for a slot, because the next queries may need no server.
         let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
             replies.send(&forwarder.admission, query, &mut forwarder.or_last(&request, false, None), arrived).await;
             continue;
@@ -324,13 +324,13 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Returns the present moment for a question.
+    /// Returns the current upstream status for a question.
     fn moment(&self, question: &Query) -> Moment {
         let moment = self.anonymous();
         if may_use_token(question) { Moment { rights: self.upstream.revoked().get(), ..moment } } else { moment }
     }
 
-    /// Returns the present moment for questions that only depend on the rights of clients without a token.
+    /// Returns the current upstream status for questions that only depend on the permissions of clients without a token.
     fn anonymous(&self) -> Moment {
         let upstream = &self.upstream;
         let silence = upstream.silence();

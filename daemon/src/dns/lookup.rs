@@ -241,7 +241,7 @@ impl Lookup<'_> {
             None => self.guard.clone(),
             Some(Ok(guard)) => guard,
             Some(Err(AccessError::State(error))) => return Err(error),
-            // The token of the query was deleted, and its rights with it.
+            // The token of the query was deleted, and its permissions with it.
             Some(Err(AccessError::Unknown)) => return Ok(self.nothing(asked.domain, ResponseCode::NXDomain)),
         };
         let mut usable = self.matching(&query.service.service, |instance, checks| {

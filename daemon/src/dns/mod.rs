@@ -3,7 +3,7 @@
 //! `lookup` determines the content of an answer, as a pure function of the question and one version of the state. `message`
 //! determines how much of it fits into a reply. `resolver` connects the two. For the sockets of this node, which `udp` and `tcp` handle,
 //! `responder` caches answers until their service changes. One thread serves all their clients, so that DNS never uses more than one
-//! processor. A second thread, in `for_agents`, answers the hosts without a server, whose own interface is `forwarder`.
+//! processor. A second thread, in `for_agents`, answers the agents, whose own interface is `forwarder`.
 //!
 //! This module does not depend on the Raft protocol or on HTTP.
 

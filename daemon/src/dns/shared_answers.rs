@@ -1,4 +1,4 @@
-//! Computes the answers that hosts without a server follow, once for all of them.
+//! Computes the answers that agents follow, once for all of them.
 //!
 //! A change of a service seldom changes an answer: most changes are the output of a check, or concern instances with other tags. So the
 //! service is read once after a change, for a digest of the instances with each tag. An answer is only computed again if its digest differs.
@@ -34,7 +34,7 @@ pub(super) struct SharedAnswers {
 
 /// The digests of a service.
 struct Scan {
-    /// The indexes of the last changes of the service and of the rights.
+    /// The indexes of the last changes of the service and of the permissions.
     indexes: [Index; 2],
     read_at: Index,
     all: u64,

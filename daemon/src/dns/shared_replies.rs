@@ -24,8 +24,8 @@ struct Key {
 pub(super) struct SharedReplies(RefCell<HashMap<Key, Weak<Shared>>>);
 
 impl SharedReplies {
-    /// Returns the reply to an equal query that already waits, or else that of `forward`. `rights`: identifies the rights on which the reply
-    /// depends.
+    /// Returns the reply to an equal query that already waits, or else that of `forward`. `acl_version` names the permissions on which the
+    /// reply depends.
     pub(super) async fn reply(
         &self,
         query: &[u8],

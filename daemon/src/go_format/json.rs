@@ -73,7 +73,7 @@ impl<'j> Value<'j> {
         self.parts(Kind::Array)
     }
 
-    /// Returns the members of an object, or none for `null`.
+    /// Returns the fields of an object, or none for `null`.
     pub(crate) fn members(self) -> Option<Parts<'j>> {
         self.parts(Kind::Object)
     }
@@ -109,7 +109,7 @@ impl<'j> Value<'j> {
     }
 }
 
-/// The remaining elements or members of a value.
+/// The remaining elements or fields of a value.
 #[derive(Debug)]
 pub(crate) struct Parts<'j> {
     rest: &'j [u8],

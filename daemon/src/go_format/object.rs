@@ -1,6 +1,6 @@
 //! Reads structs from JSON objects, and describes them for the OpenAPI document.
 //!
-//! [`Object::members`] is the only list of the members of an object. The parser, its errors and the schema follow from it.
+//! [`Object::members`] is the only list of the fields of an object. The parser, its errors and the schema follow from it.
 
 mod values;
 
@@ -13,32 +13,32 @@ use std::borrow::Cow;
 
 /// A struct that is read from a JSON object.
 pub(crate) trait Object<'j>: Default {
-    /// Go's name for the struct, in errors about its members. Some have none.
+    /// Go's name for the struct, in errors about its fields. Some have none.
     const NAME: &'static str = "";
-    /// Whether members that are not in the list are ignored. Otherwise, they are errors.
+    /// Whether fields that are not in the list are ignored. Otherwise, they are errors.
     const IGNORES_UNKNOWN: bool = false;
 
-    /// Passes every member to `list`.
+    /// Passes every field to `list`.
     fn members(&mut self, list: &mut Members<'j>);
 }
 
-/// A type that a member can have.
+/// A type that a field can have.
 pub(crate) trait JsonType<'j>: Sized {
-    /// Whether `null` replaces the default of a member, as it does for lists in Go. Otherwise, `null` is the same as no member.
+    /// Whether `null` replaces the default of a field, as it does for lists in Go. Otherwise, `null` is the same as no field.
     const NULL_REPLACES: bool = false;
 
     fn read(value: Value<'j>, place: Place) -> Result<Self, Wrong>;
     fn schema() -> Schema;
 }
 
-/// How the names of members are compared.
+/// How the names of fields are compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Names {
     /// In any case, as in Go.
     AnyCase,
     /// Also with underscores: clients write definitions with `TLSSkipVerify` or `tls_skip_verify`.
     Definition,
-    /// The same. Definitions in files may have more members than those in requests.
+    /// The same. Definitions in files may have more fields than those in requests.
     File,
 }
 
@@ -54,7 +54,7 @@ impl Names {
     }
 }
 
-/// The member to which a value belongs.
+/// The field to which a value belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Place {
     object: &'static str,
@@ -64,7 +64,7 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// The place of a whole body.
+    /// The context of a whole body.
     pub(crate) const fn body(names: Names) -> Place {
         Place { object: "", name: "", names }
     }
@@ -157,7 +157,7 @@ impl Wrong {
         self.address.saturating_sub(document.as_ptr().addr())
     }
 
-    /// Returns whether the object with this name has a member that it does not know.
+    /// Returns whether the object with this name has a field that it does not know.
     pub(crate) fn is_unknown_member_of(&self, name: &str) -> bool {
         matches!(self.why, Why::Unknown { object, .. } if object == name)
     }
@@ -183,13 +183,13 @@ impl Wrong {
     }
 }
 
-/// Receives the members of an [`Object`], either to read one of them or to describe them all.
+/// Receives the fields of an [`Object`], either to read one of them or to describe them all.
 #[derive(Debug)]
 pub(crate) struct Members<'j> {
     place: Place,
-    /// A member of the body. `None`: the members are described.
+    /// A field of the body. `None`: the fields are described.
     given: Option<(Cow<'j, [u8]>, Value<'j>)>,
-    /// The result of reading it. `None`: no member of the object has its name.
+    /// The result of reading it. `None`: no field of the object has its name.
     read: Option<Result<(), Wrong>>,
     properties: Vec<(&'static str, Schema)>,
     required: Vec<&'static str>,
@@ -200,12 +200,12 @@ impl<'j> Members<'j> {
         Members { place, given, read: None, properties: Vec::new(), required: Vec::new() }
     }
 
-    /// A member: its name, the place for its value, and a description.
+    /// A field: its name, the place for its value, and a description.
     pub(crate) fn member<T: JsonType<'j>>(&mut self, name: &'static str, to: &mut T, about: &str) {
         self.member_as::<T, T>(name, to, T::read, about);
     }
 
-    /// A member that is described as a `D`, and read by `read`.
+    /// A field that is described as a `D`, and read by `read`.
     pub(crate) fn member_as<D: JsonType<'j>, T>(
         &mut self,
         name: &'static str,
@@ -252,38 +252,38 @@ impl<'j> Members<'j> {
         self.choices(&known);
     }
 
-    /// Adds the values of the last member to its schema.
+    /// Adds the values of the last field to its schema.
     fn choices(&mut self, words: &[&str]) {
         if let Some((_, schema)) = self.properties.last_mut() {
             schema["enum"] = words.into();
         }
     }
 
-    /// Another name for a member, which only files may use.
+    /// Another name for a field, which only files may use.
     pub(crate) fn in_files<T: JsonType<'j>>(&mut self, name: &'static str, to: &mut T) {
         if self.place.names == Names::File {
             self.member(name, to, "");
         }
     }
 
-    /// Members without an effect. Clients send them because Consul has them, or because they were in a response.
+    /// Fields without an effect. Clients send them because Consul has them, or because they were in a response.
     pub(crate) fn ignored<T: JsonType<'j> + Default>(&mut self, names: &[&'static str]) {
         names.iter().for_each(|name| self.member(name, &mut T::default(), "Has no effect."));
     }
 
-    /// Members of newer releases or of Consul Enterprise. Only values that mean nothing are accepted.
+    /// Fields of newer releases or of Consul Enterprise. Only values that mean nothing are accepted.
     pub(crate) fn unsupported(&mut self, names: &[&'static str]) {
         names.iter().for_each(|name| self.member_as::<(), ()>(name, &mut (), refuse, "Not supported; leave it out."));
     }
 
-    /// The members that select a part of Consul Enterprise. There is only one of each.
+    /// The fields that select a part of Consul Enterprise. There is only one of each.
     pub(crate) fn scope(&mut self) {
         for name in ["Namespace", "Partition"] {
             self.member_as::<String, _>(name, &mut String::new(), only_default, "There is only `default`.");
         }
     }
 
-    /// Members that a request must have. Only [`read_own`] checks this, because each route of Consul has its own error.
+    /// Fields that a request must have. Only [`read_own`] checks this, because each route of Consul has its own error.
     pub(crate) fn require(&mut self, names: &[&'static str]) {
         self.required.extend(names);
     }
@@ -326,7 +326,7 @@ pub(crate) fn read_as<'j, T: JsonType<'j>>(text: &'j [u8], names: Names) -> Resu
     T::read(parsed(text)?, Place::body(names))
 }
 
-/// Reads the body of a request of Konsul's own API. An empty body has no members. The error is for people.
+/// Reads the body of a request of Konsul's own API. An empty body has no fields. The error is for people.
 pub(crate) fn read_own<'j, T: Object<'j>>(text: &'j [u8]) -> Result<T, String> {
     let text: &[u8] = if text.trim_ascii().is_empty() { b"{}" } else { text };
     let object = read(text).map_err(|wrong: Wrong| wrong.in_words())?;

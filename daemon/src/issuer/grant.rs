@@ -21,7 +21,7 @@ use uuid::Uuid;
 /// How far `iat` is set back, so that a verifier whose clock is this much behind still accepts a new token.
 const BACKDATED: Duration = Duration::from_secs(30);
 
-/// Delay before a wrong secret is answered, after many others. Each connection waits for its answer, and their number is bounded.
+/// Delay before a wrong secret is answered, after many others. Each connection waits for its response, and their number is bounded.
 const LATE: Duration = Duration::from_secs(1);
 
 #[derive(Serialize)]
@@ -76,7 +76,7 @@ fn unavailable(error: &(dyn std::error::Error + 'static)) -> GrantError {
 }
 
 impl Issuer {
-    /// Checks the client's secret and signs a token. After many wrong secrets, the answers to further ones are delayed. The right secret
+    /// Checks the client's secret and signs a token. After many wrong secrets, the responses to further ones are delayed. The right secret
     /// always works: programs that share an address, for example behind a proxy, do not suffer from one that has an old secret.
     pub async fn issue(&self, from: Option<IpAddr>, grant: &Grant) -> Result<Issued, GrantError> {
         let origin = (from, format!("{}/{}", grant.tenant, grant.client));

@@ -157,7 +157,7 @@ impl MemberRequest {
 }
 
 impl MemberAnswer {
-    /// Returns the error text for an answer of an unexpected kind.
+    /// Returns the error text for a response of an unexpected kind.
     pub(super) fn why(self) -> String {
         match self {
             MemberAnswer::Failed { why } => why,

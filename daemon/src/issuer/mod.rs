@@ -92,7 +92,7 @@ struct Inner {
 }
 
 impl Issuer {
-    /// Creates an issuer. Without an authority, this cluster cannot seal private keys.
+    /// Creates an issuer. Without a CA, this cluster cannot seal private keys.
     pub fn new(
         consensus: Consensus,
         authority: Option<&Authority>,

@@ -1,4 +1,4 @@
-//! The leader registers each host with an agent in the catalog, and reports it critical while it is silent. Only differences are written.
+//! The leader registers each agent in the catalog, and reports it critical while it is silent. Only differences are written.
 //!
 //! If many hosts fall silent at the same time, a network or the servers are probably the cause, and not the hosts. Then no further host
 //! turns critical for a while.

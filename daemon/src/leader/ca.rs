@@ -1,4 +1,4 @@
-//! The leader advances the replacement of the cluster's authority. Each round makes at most one step.
+//! The leader advances the replacement of the cluster's CA. Each round makes at most one step.
 
 use crate::cluster::identity::{Authority, AuthorityError, SecretSealer};
 use crate::telemetry::chain;

@@ -49,11 +49,11 @@ pub struct LeaderDeps {
     pub compare_every: Option<Duration>,
     /// Retention of audit rows; `None`: until the maximum number is reached.
     pub audit_keep: Option<Duration>,
-    /// The cluster's own authority; `None`: the nodes use certificates from the operator, or none.
+    /// The cluster's own CA; `None`: the nodes use certificates from the operator, or none.
     pub authority: Option<Authority>,
     /// The issuer, whose signing keys are rotated.
     pub issuer: Issuer,
-    /// When each host with an agent was heard last.
+    /// When each agent was heard last.
     pub agents: AgentLiveness,
     pub address: OwnAddress,
 }

@@ -1,10 +1,10 @@
-//! Checks that this host carries out.
+//! Checks that this host runs.
 
 use super::{Gauge, OneLabel, metric, series};
 use prometheus_client::metrics::{counter::Counter, family::Family};
 use prometheus_client::registry::Registry;
 
-/// Checks that this host carries out.
+/// Checks that this host runs.
 #[derive(Debug, Clone, Default)]
 pub struct AgentMetrics {
     /// How many there are.

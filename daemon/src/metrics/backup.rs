@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub enum BackupKind {
     /// It was kept.
     Saved,
-    /// It was restored on trial.
+    /// It was verified by a test restore.
     Verified,
 }
 
-/// The last backup that was kept, and the last one that was restored on trial; nothing before the first.
+/// The last backup that was kept, and the last one that was verified by a test restore; nothing before the first.
 #[derive(Debug, Clone)]
 pub struct BackupMetrics {
     saved_at: Family<OneLabel, SecondsGauge>,
@@ -32,7 +32,7 @@ pub struct BackupMetrics {
 /// Archives of the whole state; log segments are another kind.
 const BASE: OneLabel = [("kind", "base")];
 const LOG: OneLabel = [("kind", "log")];
-/// A restore on trial.
+/// A test restore.
 const REHEARSAL: OneLabel = [("kind", "rehearsal")];
 
 impl BackupMetrics {

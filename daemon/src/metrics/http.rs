@@ -32,15 +32,15 @@ pub struct Refused {
     pub connections: Counter,
     /// A connection too many of one address.
     pub connections_per_client: Counter,
-    /// An idle connection that was closed because every place was taken.
+    /// An idle connection that was closed because every slot was taken.
     pub idle: Counter,
     /// The head of a request did not come in time.
     pub slow_head: Counter,
     /// A body did not.
     pub slow_body: Counter,
-    /// An answer was not read in time.
+    /// A response was not read in time.
     pub slow_reader: Counter,
-    /// There was no memory for a body or an answer.
+    /// There was no memory for a body or a response.
     pub memory: Counter,
     /// A web page of another origin wanted to write.
     pub foreign_page: Counter,
@@ -48,7 +48,7 @@ pub struct Refused {
     pub unknown_host: Counter,
     /// The token of the request is unknown.
     pub unknown_token: Counter,
-    /// The client lacks a right.
+    /// The client lacks a permission.
     pub no_right: Counter,
 }
 

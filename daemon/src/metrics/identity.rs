@@ -12,7 +12,7 @@ pub struct IdentityMetrics {
 }
 
 label! {
-    /// The certificate or authority whose end is shown.
+    /// The certificate or CA whose end is shown.
     pub enum CertificateMetric {
         Node => "node",
         Authority => "authority",

@@ -81,7 +81,7 @@ impl Metrics {
         Metrics::of(node, cluster, true)
     }
 
-    /// Does the same for a host without a server. Its metrics do not contain those that only members have: alerts would count the host as
+    /// Does the same for an agent. Its metrics do not contain those that only members have: alerts would count the host as
     /// a member.
     pub fn of_agent(node: &str, cluster: &str) -> Metrics {
         Metrics::of(node, cluster, false)

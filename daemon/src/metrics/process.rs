@@ -97,7 +97,7 @@ impl Stat {
     }
 }
 
-/// Returns 1 if the file of this program was deleted or replaced since the start, else 0.
+/// Returns 1 if the file of this binary was deleted or replaced since the start, else 0.
 fn program_replaced() -> Option<f64> {
     let program = fs::read_link("/proc/self/exe").ok()?;
     Some(f64::from(program.as_os_str().as_encoded_bytes().ends_with(b" (deleted)")))

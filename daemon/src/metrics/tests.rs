@@ -1,4 +1,4 @@
-//! Rules for the answer of `/metrics`.
+//! Rules for the response of `/metrics`.
 
 use super::*;
 use konsul_replication::metrics::{PeerLabel, PeerProgress, ProposalFailure, RoleMetric, SnapshotOp};

@@ -1,4 +1,4 @@
-//! The process of a host without a server. It has no storage: it runs the checks of the host, answers requests about the host, and forwards
+//! The process of an agent. It has no storage: it runs the checks of the host, answers requests about the host, and forwards
 //! all others.
 //!
 //! The phases of its start, in their order: join the cluster, open the ports, connect to a server, answer requests.
@@ -47,14 +47,14 @@ const START_MAX: Duration = Duration::from_secs(10);
 /// which answers requests and accepts another token.
 const ADMISSION_MAX: Duration = Duration::from_secs(5);
 
-/// A host without a server, which has joined its cluster.
+/// An agent, which has joined its cluster.
 pub struct AgentHost {
     identity: AgentIdentity,
     /// Held while the process lives, because each data directory belongs to one process.
     lock: File,
 }
 
-/// A host without a server that serves.
+/// An agent that serves.
 pub struct RunningAgent {
     upstream: Upstream,
     pending: PendingChanges,

@@ -1,4 +1,4 @@
-//! Starts the authority of a cluster that issues its own certificates.
+//! Starts the CA of a cluster that issues its own certificates.
 
 use super::build::TransportError;
 use super::{NodeError, build};
@@ -14,10 +14,10 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Pause between two reads of the state, for the authority of a new cluster or for the members.
+/// Pause between two reads of the state, for the CA of a new cluster or for the members.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// Returns the authority of a cluster that issues its own certificates.
+/// Returns the CA of a cluster that issues its own certificates.
 pub(super) fn of(
     config: &Config,
     transport: &Transport,
@@ -37,7 +37,7 @@ pub(super) fn of(
     Ok(Some(Authority::new(consensus.clone(), tls.clone(), keys, life, clock)))
 }
 
-/// Waits, on the node that formed the cluster, until the authority is in the state. The token that other nodes hold is then stored
+/// Waits, on the node that formed the cluster, until the CA is in the state. The token that other nodes hold is then stored
 /// as well.
 pub(super) async fn founded(
     consensus: &Consensus,
@@ -46,7 +46,7 @@ pub(super) async fn founded(
     clock: Clock,
     stop: &CancellationToken,
 ) {
-    // A cluster of one has no authority yet.
+    // A cluster of one has no CA yet.
     if !consensus.identity().former || authority.tls().own().is_none() {
         return;
     }
@@ -76,7 +76,7 @@ pub(super) async fn join_setup(
     tasks: &TaskTracker,
     stop: &CancellationToken,
 ) -> Result<Option<JoinSetup>, NodeError> {
-    // With a certificate but without a port for other nodes, the node has created its authority only for tenants.
+    // With a certificate but without a port for other nodes, the node has created its CA only for tenants.
     let lacks = |authority: &&Authority| authority.tls().own().is_none() || matches!(port, PeerPort::Closed { .. });
     let Some(authority) = authority.filter(lacks) else { return Ok(None) };
     let parts = JoinSetupParts {

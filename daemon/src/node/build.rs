@@ -190,7 +190,7 @@ pub(super) fn host(
     })
 }
 
-/// Returns the agent of this host, and the task that carries out its checks.
+/// Returns the agent of this host, and the task that runs its checks.
 pub(super) fn agent(
     config: &Config,
     catalog: Arc<dyn Catalog>,

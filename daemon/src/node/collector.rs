@@ -10,7 +10,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::{self, PemObject};
 use std::path::{Path, PathBuf};
 
-/// Maximum size of the collector's answer. Valid answers are smaller.
+/// Maximum size of the collector's response. Valid responses are smaller.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
 /// The server to which this node sends traces.
@@ -34,7 +34,7 @@ pub enum TraceCollectorError {
 }
 
 impl TraceCollector {
-    /// Reads the authorities for the collector's certificate. Sends no request yet.
+    /// Reads the CAs for the collector's certificate. Sends no request yet.
     pub fn new(config: &TraceConfig) -> Result<TraceCollector, TraceCollectorError> {
         let trust = match &config.ca_file {
             Some(path) => ServerTrust::These(authorities(path)?),

@@ -29,7 +29,7 @@ fn newest_backup(dir: &Path) -> Option<PathBuf> {
     archives.max_by_key(|path| path.metadata().and_then(|found| found.modified()).ok())
 }
 
-/// Depth of the folders with archives: one for the cluster, one for its recovery epoch.
+/// Depth of the directories with archives: one for the cluster, one for its recovery epoch.
 const FOLDERS_MAX: usize = 3;
 
 fn archives(dir: &Path, folders: usize) -> Vec<PathBuf> {

@@ -71,7 +71,7 @@ pub(super) struct Handler {
     enroller: OnceLock<Enroller>,
     /// The token with which this node joins.
     token: ArcSwapOption<Token>,
-    /// Connections of hosts without a server, for the HTTP API.
+    /// Connections of agents, for the HTTP API.
     agents: mpsc::Sender<AgentConnection>,
     http_runtime: Handle,
 }

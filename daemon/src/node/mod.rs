@@ -388,7 +388,7 @@ impl Running {
         supervise::stopping(&self.supervisor, "completing the requests in progress");
         self.http.close().await;
         drop(self.own_admin);
-        // Before consensus stops, so that no peer gets an answer from a core that is shutting down.
+        // Before consensus stops, so that no peer gets a response from a core that is shutting down.
         supervise::stopping(&self.supervisor, "closing the storage");
         self.stop_peers.cancel();
         self.pool.close().await;

@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// The operator who requested the join gets an answer after this time at the latest, even if the node is still receiving a large
+/// The operator who requested the join gets a response after this time at the latest, even if the node is still receiving a large
 /// state.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 

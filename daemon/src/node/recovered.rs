@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 /// The record with the epoch of the last recovery after which the log was moved forward.
 const KEY: &[u8] = b"recovered";
 const PAUSE: Duration = Duration::from_millis(50);
-/// A disk with room for a snapshot needs less time. Without that room, operators must be able to reach the node to delete data.
+/// A disk with space for a snapshot needs less time. Without that space, operators must be able to reach the node to delete data.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]

@@ -99,7 +99,7 @@ impl Reloader {
                 if let Some(answer) = request {
                     let lines = reloaded.err().map(|error| chain(&error)).into_iter();
                     let lines: Vec<String> = lines.chain(mistakes.iter().map(ToString::to_string)).collect();
-                    // A client that gave up needs no answer.
+                    // A client that gave up needs no response.
                     drop(answer.send(if lines.is_empty() { Ok(()) } else { Err(lines.join("\n")) }));
                 }
                 self

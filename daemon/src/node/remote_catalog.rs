@@ -1,7 +1,7 @@
-//! The catalog of a host without a server: a copy of the host's own rows, and writes over the network.
+//! The catalog of an agent: a copy of the host's own rows, and writes over the network.
 //!
 //! One request for the rows is always open, on which this host and a server show each other that they are alive. The server answers it after a
-//! change. Without a server the last rows stay in use, so that health checks continue.
+//! change. During an outage the last rows stay in use, so that health checks continue.
 
 use crate::checks::{Catalog, CatalogError, Changes, Part, Written, rows_hash};
 use crate::clock::Clock;
@@ -28,12 +28,12 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// Headers of an answer with rows.
+/// Headers of a response with rows.
 const HASH: &str = "x-konsul-hash";
 const PIN: &str = "x-konsul-pin";
 const SERVERS: &str = "x-konsul-servers";
 const REVOKED: &str = "x-konsul-revoked";
-/// Marks an answer that only has the rows that have changed.
+/// Marks a response that only has the rows that have changed.
 const SINCE: &str = "x-konsul-since";
 const DNS_RIGHTS: &str = "x-konsul-dns-rights";
 const CONTACTS: &str = "x-konsul-contacts";
@@ -91,7 +91,7 @@ enum PollError {
     Rows(#[from] RowsError),
 }
 
-/// An answer contains no valid rows.
+/// A response contains no valid rows.
 #[derive(Debug, thiserror::Error)]
 enum RowsError {
     #[error("the response has no valid header {name}")]
@@ -177,7 +177,7 @@ impl RemoteCatalog {
         }
     }
 
-    /// Waits for a change of the rows, and returns the headers of the answer.
+    /// Waits for a change of the rows, and returns the headers of the response.
     async fn poll(&self) -> Result<HeaderMap, PollError> {
         let known = self.rows.borrow().clone();
         let answer = self.upstream.ask_for_change(self.rows_request(&known)?).await.ok_or(PollError::Silent)??;
@@ -185,7 +185,7 @@ impl RemoteCatalog {
             StatusCode::OK => {
                 let written = known.written;
                 let rows = OwnRows { written, ..self.complete(&known, &answer).await? };
-                // After a write in the meantime, these rows may be older than those that the answer to the write had.
+                // After a write in the meantime, these rows may be older than those that the response to the write had.
                 adopt(&self.rows, rows, |known| known == written);
             }
             StatusCode::NO_CONTENT => {}
@@ -204,7 +204,7 @@ impl RemoteCatalog {
         Ok(upstream::request(Method::GET, &path, Bytes::new())?)
     }
 
-    /// Returns the rows in an answer, which may only contain what has changed since the known ones. If rows were removed, asks for all.
+    /// Returns the rows in a response, which may only contain what has changed since the known ones. If rows were removed, asks for all.
     async fn complete(&self, known: &OwnRows, answer: &Response<Bytes>) -> Result<OwnRows, PollError> {
         match received(answer, &known.rows) {
             Err(RowsError::Incomplete) => {
@@ -225,7 +225,7 @@ impl RemoteCatalog {
             let revoked = Index::new(revoked);
             if revoked > self.upstream.revoked() {
                 self.upstream.learn_revoked(revoked);
-                // Clients that wait for a change of a service may have lost the right to it.
+                // Clients that wait for a change of a service may have lost the permission to read it.
                 self.rows.send_modify(|_| ());
             }
         }
@@ -269,7 +269,7 @@ impl RemoteCatalog {
         format!("process={}&age={}", self.process, self.clock.now().as_millis())
     }
 
-    /// Sends a request to a server, and returns its answer if that is a success.
+    /// Sends a request to a server, and returns its response if that is a success.
     async fn ask(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Response<Bytes>, CatalogError> {
         let began = Instant::now();
         let request =
@@ -408,7 +408,7 @@ fn adopt(rows: &watch::Sender<OwnRows>, new: OwnRows, is_newer: impl FnOnce(Inde
     })
 }
 
-/// Returns the rows in an answer. `known`: the rows of this host when it sent the request.
+/// Returns the rows in a response. `known`: the rows of this host when it sent the request.
 fn received(answer: &Response<Bytes>, known: &HostRows) -> Result<OwnRows, RowsError> {
     let hash = answer.headers().get(HASH).and_then(|value| from_hex(value.as_bytes()));
     let hash = hash.ok_or(RowsError::Header { name: HASH })?;

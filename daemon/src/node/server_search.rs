@@ -1,4 +1,4 @@
-//! Finds the servers of a host without one again, after none of those that it knows answers: by discovery, by the token in its file, or by one
+//! Finds the servers of an agent again, after none of those that it knows answers: by discovery, by the token in its file, or by one
 //! that an operator gives.
 
 use super::{rejoin, token_in};
@@ -56,7 +56,7 @@ impl ServerSearch {
         }
     }
 
-    /// Returns addresses that may belong to servers. They prove themselves by the key of the cluster's authority.
+    /// Returns addresses that may belong to servers. They prove themselves by the key of the cluster's CA.
     async fn contacts(&self) -> Vec<String> {
         let found = self.discovery.round().await.into_iter().map(|point| point.address);
         let token = self.token_file.as_deref().and_then(token_in);

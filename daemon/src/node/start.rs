@@ -117,7 +117,7 @@ impl Node {
         let files = self.follow_files(&open.host, hangups, &work);
         let identified = self.identify(&mut open, stop).await;
         if let Err(NodeError::JoinedAsAgent | NodeError::JoinedDatacenter { .. }) = &identified {
-            // The client that requested it receives its answer before this process ends.
+            // The client that requested it receives its response before this process ends.
             open.http.close().await;
         }
         let (identity, asked) = identified?;

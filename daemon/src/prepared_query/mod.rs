@@ -51,7 +51,7 @@ pub(crate) fn token(hash: [u8; 32]) -> String {
     format!("{HASH}{}", STANDARD.encode(hash))
 }
 
-/// Returns the holder of the token with which a query runs, or `None` if the query runs with the rights of its client.
+/// Returns the holder of the token with which a query runs, or `None` if the query runs with the permissions of its client.
 pub(crate) fn holder(query: &PreparedQuery) -> Option<Caller> {
     let hash = STANDARD.decode(query.token.strip_prefix(HASH)?).ok()?;
     Some(Caller::of(Principal::Bearer(hash.try_into().ok()?)))

@@ -1,4 +1,4 @@
-//! Determines the order of instances in an answer. There are no network coordinates, so only instances on the client's own host are
+//! Determines the order of instances in a response. There are no network coordinates, so only instances on the client's own host are
 //! known to be near. All others are in random order, so that clients that use the first instance are spread over all of them.
 
 use rand::seq::SliceRandom as _;

@@ -1,4 +1,4 @@
-//! Puts the found problems into an order and into words: which one explains which, and the answer in one sentence. Pure functions.
+//! Puts the found problems into an order and into words: which one explains which, and the response in one sentence. Pure functions.
 
 use konsul_api::number::to_u64;
 use konsul_api::problems::{Explanation, Hidden, Problem, ProblemKind, Severity};
@@ -17,7 +17,7 @@ pub(super) struct Answer {
     pub(super) planned: Vec<Problem>,
 }
 
-/// What the answer cannot contain.
+/// What the response cannot contain.
 #[derive(Debug, Default)]
 pub(super) struct Gaps {
     pub(super) hidden: Vec<Hidden>,
@@ -131,7 +131,7 @@ fn what(problem: &Problem) -> String {
     }
 }
 
-/// Returns the answer in one sentence: the worst problem, or how much the client can rely on the absence of problems.
+/// Returns the response in one sentence: the worst problem, or how much the client can rely on the absence of problems.
 fn headline(problems: &[Problem], planned: &[Problem], gaps: &Gaps) -> String {
     let causes: Vec<&Problem> = problems.iter().filter(|problem| problem.explanation.explained_by.is_none()).collect();
     let Some(first) = causes.first() else { return without_problem(planned, gaps) };

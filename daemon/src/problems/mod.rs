@@ -32,10 +32,10 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) use cluster::Certificates;
 pub(crate) use two_voters::record_two_voters;
 
-/// The most problems in an answer without `?all`.
+/// The most problems in a response without `?all`.
 pub(crate) const PROBLEMS_MAX: usize = 100;
 
-/// What the answer depends on besides the replicated state.
+/// What the response depends on besides the replicated state.
 pub(crate) struct Facts {
     pub(crate) status: ClusterStatus,
     /// The members with a full or stalled disk, by name.
@@ -49,7 +49,7 @@ pub(crate) struct Facts {
     /// The names of the datacenter that the members use, the oldest member first.
     pub(crate) datacenters: Vec<MemberDatacenter>,
     pub(crate) now_ms: u64,
-    /// The most problems in the answer.
+    /// The most problems in the response.
     pub(crate) problems_max: usize,
 }
 
@@ -111,7 +111,7 @@ fn everything(view: &View, facts: &Facts, reported: &Reported) -> Result<Vec<Pro
     Ok(found)
 }
 
-/// Returns the part of a problem that a client may see without the right to read everything about the cluster.
+/// Returns the part of a problem that a client may see without the permission to read everything about the cluster.
 fn shown(mut problem: Problem, guard: &Guard) -> Option<Problem> {
     match problem.kind {
         ProblemKind::Service if guard.shows_service(&problem.name) => {
@@ -139,7 +139,7 @@ fn shown(mut problem: Problem, guard: &Guard) -> Option<Problem> {
     }
 }
 
-/// Lists what a client may not see without the right to read everything about the cluster.
+/// Lists what a client may not see without the permission to read everything about the cluster.
 fn hidden(guard: &Guard) -> Vec<Hidden> {
     let of = |resource, all: &str| {
         let what = match guard.sight(resource) {

@@ -1,5 +1,5 @@
-//! Tests the answers in everyday situations with a golden file, from which `konsulctl` also tests its messages. `UPDATE=1` rewrites it, and
-//! the diff shows the effect of a changed rule.
+//! Tests the responses in everyday situations with a golden file, from which `konsulctl` also tests its messages. `UPDATE=1` rewrites it,
+//! and the diff shows the effect of a changed rule.
 
 use super::catalog::tests::{Failing, put, state};
 use super::cluster::tests::status;

@@ -37,7 +37,7 @@ impl<F: Future<Output: Send> + Send + 'static> Executor<F> for ConnectionTasks {
 pub(super) struct Dialer {
     pub(super) server: String,
     pub(super) tls: AgentTls,
-    /// SHA-256 of the public key of the cluster's authority.
+    /// SHA-256 of the public key of the cluster's CA.
     pub(super) pin: [u8; 32],
     pub(super) tasks: ConnectionTasks,
 }

@@ -1,4 +1,4 @@
-//! Decides how old an answer of a server is, and which of two answers to one question is the newer one.
+//! Decides how old a response of a server is, and which of two responses to one request is the newer one.
 
 use konsul_state::Index;
 use std::time::{Duration, Instant};
@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 /// A server with a leader catches up within this time. If its state is still lower then, the cluster was recovered from an older state.
 const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 
-/// The origin of an answer.
+/// The origin of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Freshness {
-    /// The index of a state that has this answer; `None`: the server does not report it.
+    /// The index of a state that has this response; `None`: the server does not report it.
     pub state: Option<Index>,
     /// Whether the server had a leader.
     pub has_leader: bool,
@@ -19,12 +19,12 @@ pub struct Freshness {
 }
 
 impl Freshness {
-    /// Returns for how long the leader may have had another answer.
+    /// Returns for how long the leader may have had another response.
     pub fn age(&self, now: Instant) -> Duration {
         self.lag.saturating_add(now.saturating_duration_since(self.received))
     }
 
-    /// Returns the freshness of an answer whose changes a server reports. It was still current when that server last showed that it has a
+    /// Returns the freshness of a response whose changes a server reports. It was still current when that server last showed that it has a
     /// leader. `silence`: the time since then.
     pub fn followed(self, now: Instant, silence: Option<Duration>) -> Freshness {
         match silence.and_then(|silence| now.checked_sub(silence)) {
@@ -35,7 +35,7 @@ impl Freshness {
         }
     }
 
-    /// Returns whether this answer comes from an earlier state than one that was received before it.
+    /// Returns whether this response comes from an earlier state than one that was received before it.
     pub fn is_behind(&self, known: &Freshness) -> bool {
         let is_lower = self.state.zip(known.state).is_some_and(|(own, known)| own < known);
         let is_recovered = self.has_leader && self.received.saturating_duration_since(known.received) > CATCH_UP_MAX;

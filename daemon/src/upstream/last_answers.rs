@@ -1,14 +1,14 @@
-//! The last answers of servers, which a host without a server returns to its clients.
+//! The last responses of servers, which an agent returns to its clients.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::time::{Duration, Instant};
 
-/// Limits of all answers together. When one is reached, the answer that was needed least recently is removed.
+/// Limits of all responses together. When one is reached, the response that was needed least recently is removed.
 const ANSWERS_MAX: usize = 1_000;
 const BYTES_MAX: usize = 64 << 20;
 
-/// The last answer to each question.
+/// The last response to each request.
 #[derive(Debug)]
 pub struct LastAnswers<Q, A>(HashMap<Q, Last<A>>);
 
@@ -26,7 +26,7 @@ impl<Q, A> Default for LastAnswers<Q, A> {
 }
 
 impl<Q: Clone + Eq + Hash, A> LastAnswers<Q, A> {
-    /// Keeps an answer of this length instead of the previous one.
+    /// Keeps a response of this length instead of the previous one.
     pub fn keep(&mut self, question: Q, answer: A, bytes: usize, now: Instant) {
         self.0.insert(question, Last { answer, bytes, last_needed: now });
         while self.0.len() > ANSWERS_MAX || self.0.values().map(|last| last.bytes).sum::<usize>() > BYTES_MAX {
@@ -35,7 +35,7 @@ impl<Q: Clone + Eq + Hash, A> LastAnswers<Q, A> {
         }
     }
 
-    /// Returns the last answer. Removes it instead if the client may have lost the right to it, which `holds` decides.
+    /// Returns the last response. Removes it instead if the client may have lost the permission to read it, which `holds` decides.
     pub fn find(&mut self, question: &Q, now: Instant, holds: impl FnOnce(&A) -> bool) -> Option<&mut A> {
         if !holds(&self.0.get(question)?.answer) {
             self.remove(question);
@@ -45,7 +45,7 @@ impl<Q: Clone + Eq + Hash, A> LastAnswers<Q, A> {
         Some(&mut last.answer)
     }
 
-    /// Returns the number of answers that are counted by `is_counted`.
+    /// Returns the number of responses that are counted by `is_counted`.
     pub fn count(&self, is_counted: impl Fn(&A) -> bool) -> usize {
         self.0.values().filter(|last| is_counted(&last.answer)).count()
     }
@@ -54,7 +54,7 @@ impl<Q: Clone + Eq + Hash, A> LastAnswers<Q, A> {
         self.0.remove(question);
     }
 
-    /// Removes the answers that no client has needed for this time.
+    /// Removes the responses that no client has needed for this time.
     pub fn remove_unused(&mut self, unused_max: Duration, now: Instant) {
         self.0.retain(|_, last| now.saturating_duration_since(last.last_needed) < unused_max);
     }

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// Pause between two questions to a server. They use the same connection. The pause doubles while the server does not answer.
+/// Pause between two requests to a server. They use the same connection. The pause doubles while the server does not answer.
 const PAUSE_MIN: Duration = Duration::from_millis(1_500);
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 
@@ -70,7 +70,7 @@ impl Upstream {
         }
     }
 
-    /// Asks a server that is not in use. Returns `None` if it does not answer. `kept`: the connection of the last question.
+    /// Asks a server that is not in use. Returns `None` if it does not answer. `kept`: the connection of the last request.
     pub(super) async fn has_leader(&self, server: &str, kept: &mut Option<Connection>) -> Option<bool> {
         let mut connection = match kept.take() {
             Some(connection) => connection,

@@ -110,7 +110,7 @@ struct Shared {
 
 struct State {
     servers: Servers,
-    /// SHA-256 of the public key of the cluster's authority.
+    /// SHA-256 of the public key of the cluster's CA.
     pin: [u8; 32],
     /// The connection for heartbeats to the server in use, between two of its requests.
     heartbeats: Option<Connection>,
@@ -122,9 +122,9 @@ struct State {
     moved: CancellationToken,
     /// When servers last answered, in the time of [`since_boot`].
     heard: Heard,
-    /// The index of the newest change that took rights from clients, as far as servers have reported it.
+    /// The index of the newest change that took permissions from clients, as far as servers have reported it.
     revoked: Index,
-    /// Identifies the rights of clients without a token; `None`: the server does not report them.
+    /// Identifies the permissions of clients without a token; `None`: the server does not report them.
     dns_rights: Option<u64>,
     /// Whether the last attempt to connect failed at every server, and none has answered since.
     is_unconnected: bool,
@@ -182,7 +182,7 @@ impl State {
 }
 
 impl Upstream {
-    /// Uses these servers (`host:port`). `pin`: SHA-256 of the public key of their authority. `runtime`: the one that serves clients.
+    /// Uses these servers (`host:port`). `pin`: SHA-256 of the public key of their CA. `runtime`: the one that serves clients.
     pub fn new(tls: AgentTls, pin: [u8; 32], servers: Vec<String>, tasks: TaskTracker, runtime: Handle) -> Upstream {
         let state = State {
             servers: Servers::new(servers, &mut rand::rng()),
@@ -244,7 +244,7 @@ impl Upstream {
         self.state().given_up.drain().for_each(|(_, connections)| connections.cancel());
     }
 
-    /// Replaces the list of servers and the key of their authority. Returns whether anything has changed.
+    /// Replaces the list of servers and the key of their CA. Returns whether anything has changed.
     pub fn learn(&self, pin: [u8; 32], servers: Vec<String>) -> bool {
         let mut state = self.state();
         let before = state.servers.current().map(str::to_owned);
@@ -266,7 +266,7 @@ impl Upstream {
         &self.shared.no_copy
     }
 
-    /// Records the index of the newest change that took rights from clients.
+    /// Records the index of the newest change that took permissions from clients.
     pub fn learn_revoked(&self, newest: Index) {
         let mut state = self.state();
         // Another server may be behind.
@@ -278,12 +278,12 @@ impl Upstream {
         self.state().revoked
     }
 
-    /// Records what identifies the rights of clients without a token.
+    /// Records what identifies the permissions of clients without a token.
     pub fn learn_dns_rights(&self, rights: Option<u64>) {
         self.state().dns_rights = rights;
     }
 
-    /// Returns a number that changes whenever clients without a token may have lost a right.
+    /// Returns a number that changes whenever clients without a token may have lost a permission.
     pub fn dns_rights(&self) -> u64 {
         let state = self.state();
         state.dns_rights.unwrap_or_else(|| state.revoked.get())
@@ -350,7 +350,7 @@ impl Upstream {
         };
         let answer = tokio::select! {
             biased;
-            // After a pause of this host, the answer may be old.
+            // After a pause of this host, the response may be old.
             silence = silent => match silence {
                 Silence::Server => None,
                 Silence::OwnPause => {

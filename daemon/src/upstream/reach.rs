@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// An answer of a server shows for this time that it is there.
+/// A response of a server shows for this time that it is there.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The part of its cluster that this host reaches.
@@ -12,9 +12,9 @@ pub enum Reach {
     Starting,
     /// A server answers that has a leader.
     Leader,
-    /// A server answers, but it has no leader. Its data may be newer than the last answers that this host has.
+    /// A server answers, but it has no leader. Its data may be newer than the last responses that this host has.
     NoLeader,
-    /// No server answers. The last answers are better than waiting for one.
+    /// No server answers. The last responses are better than waiting for one.
     NoServer,
 }
 

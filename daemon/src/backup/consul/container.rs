@@ -20,7 +20,7 @@ const SUMS: &str = "SHA256SUMS";
 /// An upper bound for the size of the metadata and the checksums.
 const SMALL_BYTES_MAX: u64 = 1024 * 1024;
 
-/// `meta.json`, with the same members as in Consul.
+/// `meta.json`, with the same fields as in Consul.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Meta {

@@ -29,8 +29,8 @@ fn decided_from(base_ms: u64, until: Until, entries: &[Accepted], present: Optio
 fn a_moment_is_known_only_if_something_later_is_there() {
     let log = [at(200), Internal, at(300), at(400)];
     let ends = Err(Unknown::Ends { last: 14, time_ms: 400 });
-    // Columns: the requested moment, the last entry that the cluster has applied by now, and the last entry of the moment with the number
-    // of later ones.
+    // Columns: the requested point in time, the last entry that the cluster has applied by now, and the last entry of the point in time
+    // with the number of later ones.
     let table = [
         (Until::Time(99), None, Err(Unknown::Late)),
         (Until::Time(100), None, Ok((10, 4))),
@@ -53,7 +53,7 @@ fn a_moment_is_known_only_if_something_later_is_there() {
     for (until, present, expected) in table {
         assert_eq!(decided(until, &log, present), expected, "{until:?}, {present:?}");
     }
-    // An archive alone proves no moment, unless the cluster has written nothing since.
+    // An archive alone proves no point in time, unless the cluster has written nothing since.
     assert_eq!(decided(Until::Time(200), &[], None), Err(Unknown::Ends { last: 10, time_ms: 100 }));
     assert_eq!(decided(Until::Time(200), &[], Some(10)), Ok((10, 0)));
 }

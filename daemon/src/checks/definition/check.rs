@@ -21,7 +21,7 @@ pub struct CheckDefinition {
     /// The status until the first result.
     #[serde(with = "status_word::optional")]
     pub status: Option<CheckStatus>,
-    /// How the check is carried out.
+    /// How the check is run.
     pub job: Job,
 }
 
@@ -92,7 +92,7 @@ impl Object<'_> for CheckAlone {
 }
 
 impl CheckFields {
-    /// The members that every check may have.
+    /// The fields that every check may have.
     fn members(&mut self, list: &mut Members<'_>) {
         let statuses = CheckStatus::ALL.map(CheckStatus::word);
         list.member("Name", &mut self.name, "A name for display.");

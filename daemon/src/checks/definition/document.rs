@@ -53,7 +53,7 @@ impl Document {
     }
 }
 
-/// The members of a file.
+/// The fields of a file.
 #[derive(Debug, Default)]
 struct File<'j> {
     services: [Vec<Located<'j, ServiceFields<'j>>>; 2],

@@ -1,4 +1,4 @@
-//! Everything that the agent needs to carry out a check. It is stored with the check, as JSON, so that the node continues after a
+//! Everything that the agent needs to run a check. It is stored with the check, as JSON, so that the node continues after a
 //! restart.
 
 use crate::go_format::duration as go;
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How a check is carried out.
+/// How a check is run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
     /// The type of probe, with its parameters.
@@ -121,7 +121,7 @@ impl Job {
         serde_json::from_str(text).ok()
     }
 
-    /// Returns the members of a check that define this job, with Consul's names. Some of them may be empty.
+    /// Returns the fields of a check that define this job, with Consul's names. Some of them may be empty.
     pub fn definition(&self) -> Value {
         let duration = |duration: Duration| (!duration.is_zero()).then(|| go::text(duration));
         let mut definition = self.probe.definition();

@@ -58,7 +58,7 @@ impl Default for Weights {
 /// A service as a request or a file writes it.
 #[derive(Debug, Default)]
 pub(super) struct ServiceFields<'j> {
-    /// The members that need no conversion.
+    /// The fields that need no conversion.
     service: ServiceDefinition,
     kind: String,
     weights: Option<WeightFields>,

@@ -10,7 +10,7 @@ pub const MEMBER_PROMOTE: &str = "member.promote";
 pub const MEMBER_DEMOTE: &str = "member.demote";
 /// Two processes ran with the identity of one member, and the second one was refused.
 pub const MEMBER_DUPLICATE: &str = "member.duplicate";
-/// A host with an agent was removed.
+/// An agent was removed.
 pub const AGENT_REMOVE: &str = "agent.remove";
 /// A cluster was formed. This is its first row.
 pub const CLUSTER_INIT: &str = "cluster.init";

@@ -1,4 +1,4 @@
-//! Limits the rows of refused attempts, so that a client without rights cannot push successful events out of the table.
+//! Limits the rows of refused attempts, so that a client without permissions cannot push successful events out of the table.
 //!
 //! The first attempts of each client get rows, and further ones are counted. All of them together have a fixed share of the table.
 
@@ -101,7 +101,7 @@ impl FirstOfDay {
     }
 }
 
-/// Removes refused attempts for which the table has no room. The log of the node contains them.
+/// Removes refused attempts for which the table has no space. The log of the node contains them.
 pub(super) fn within_share(consensus: &Consensus, rows: Vec<Row>, now_ms: u64) -> Vec<Row> {
     let is_attempt = |row: &Row| is_attempt(row.event.event, &row.outcome);
     if !rows.iter().any(is_attempt) {

@@ -1,5 +1,5 @@
 //! Checks certificate signing requests. Only the key is used, after the request has proven that the client holds its private half.
-//! Names, uses and dates in the request are ignored, because the authority knows from elsewhere who the certificate is for.
+//! Names, uses and dates in the request are ignored, because the CA knows from elsewhere who the certificate is for.
 
 use rcgen::{PKCS_ECDSA_P256_SHA256, PublicKeyData, SubjectPublicKeyInfo};
 use sha2::{Digest as _, Sha256};

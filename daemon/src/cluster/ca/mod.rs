@@ -1,7 +1,7 @@
 //! The cluster's own certificate authority: creates it, seals its key, and signs certificates.  Knows nothing about: the log, the network.
 //!
 //! Everything here is a function of its arguments and of random numbers; the caller stores the results. The unencrypted
-//! private key of the authority exists only in the memory of the member that signs.
+//! private key of the CA exists only in the memory of the member that signs.
 
 mod csr;
 mod record;
@@ -24,13 +24,13 @@ use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How long an authority is valid.
+/// How long a CA is valid.
 const LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// How far certificates are dated back at most. Up to this limit, a certificate is valid for as long before its creation as after
 /// it. Hosts whose clocks were ahead when the cluster was formed, or are behind now, therefore accept it as well.
 const BACKDATED_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The reason why an authority cannot do what was requested.
+/// The reason why a CA cannot do what was requested.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
     #[error("{what}")]
@@ -54,7 +54,7 @@ pub enum CaError {
     NoRandom,
 }
 
-/// An authority with its private key, which can sign.
+/// A CA with its private key, which can sign.
 pub struct Ca {
     certificate: CertificateDer<'static>,
     facts: Facts,
@@ -97,7 +97,7 @@ impl Subject {
 }
 
 impl Ca {
-    /// Creates an authority with a new key.
+    /// Creates a CA with a new key.
     pub fn create(cluster_id: [u8; 16], now_ms: u64) -> Result<Ca, CaError> {
         let key = new_key()?;
         let params = authority_params(cluster_id, Term { now_ms, life: LIFE }, 1)?;
@@ -114,7 +114,7 @@ impl Ca {
         Ok(Ca { certificate, facts, issuer })
     }
 
-    /// Opens the authority in a record with the sealing key.
+    /// Opens the CA in a record with the sealing key.
     pub fn unseal(cluster_id: [u8; 16], generation: &Generation, with: &SealingKey) -> Result<Ca, CaError> {
         let bound_to = bound_to(cluster_id, &generation.certificate);
         let key = with.unseal(&generation.sealed_key, &bound_to)?;
@@ -123,7 +123,7 @@ impl Ca {
         Ca::of(generation.certificate.clone(), key.map_err(crypto("read the CA key"))?)
     }
 
-    /// Seals the authority for its record. `predecessor` signs a bridge to it, for nodes that trust only the old one.
+    /// Seals the CA for its record. `predecessor` signs a bridge to it, for nodes that trust only the old one.
     pub fn seal(
         &self,
         cluster_id: [u8; 16],
@@ -150,12 +150,12 @@ impl Ca {
         Ok(Bridge { predecessor: self.certificate.clone(), crossed: crossed.into() })
     }
 
-    /// Returns the certificate of the authority.
+    /// Returns the certificate of the CA.
     pub fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
     }
 
-    /// Returns the SHA-256 of the authority's `SubjectPublicKeyInfo`, which join tokens pin.
+    /// Returns the SHA-256 of the CA's `SubjectPublicKeyInfo`, which join tokens pin.
     pub fn pin(&self) -> [u8; 32] {
         self.facts.spki_sha256
     }
@@ -207,7 +207,7 @@ pub fn spki_sha256(key: &KeyPair) -> [u8; 32] {
 /// Returns a request for a certificate of this key (DER).
 pub fn request_with(key: &KeyPair) -> Result<Vec<u8>, CaError> {
     let mut params = CertificateParams::default();
-    // This name is ignored: the authority knows who it signs for.
+    // This name is ignored: the CA knows who it signs for.
     params.distinguished_name.push(DnType::CommonName, "konsul");
     let csr = params.serialize_request(key).map_err(crypto("write a certificate signing request"))?;
     Ok(csr.der().to_vec())

@@ -1,4 +1,4 @@
-//! The record of the authorities in the replicated state: certificates, their sealed keys, and the stage of a rotation.
+//! The record of the CAs in the replicated state: certificates, their sealed keys, and the stage of a rotation.
 //!
 //! The record is stored under [`KEY`] and changed by compare-and-set, so two leaders cannot both change it. Its only secrets are
 //! sealed with the sealing key, which is not in it.
@@ -9,25 +9,25 @@ use rustls::pki_types::CertificateDer;
 
 /// The record's key in the replicated state.
 pub const KEY: &str = "ca";
-/// The key of the record with the bridges from earlier authorities.
+/// The key of the record with the bridges from earlier CAs.
 pub const BRIDGES_KEY: &str = "ca-bridges";
 const VERSION: u8 = 1;
-/// The number of earlier authorities from which bridges lead to the present one. A host whose token or agent is older needs a new token.
-/// Programs accept at most six certificates between an authority and a node.
+/// The number of earlier CAs from which bridges lead to the present one. A host whose token or agent is older needs a new token.
+/// Programs accept at most six certificates between a CA and a node.
 pub(super) const BRIDGES_MAX: u8 = 5;
 
-/// The stage of an authority.
+/// The stage of a CA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// The authority signs certificates.
+    /// The CA signs certificates.
     Active,
-    /// The authority will sign as soon as all members trust it.
+    /// The CA will sign as soon as all members trust it.
     Next,
-    /// The authority no longer signs. It is trusted until no member uses one of its certificates.
+    /// The CA no longer signs. It is trusted until no member uses one of its certificates.
     Retiring,
 }
 
-/// One authority of the cluster.
+/// One CA of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Generation {
     /// Sequence number, from 1.
@@ -37,11 +37,11 @@ pub struct Generation {
     /// The sealed private key, bound to the cluster and the certificate.
     pub sealed_key: Vec<u8>,
     pub sealing_key: SealingKeyId,
-    /// The chain from the preceding authority to this one, for nodes that trust only the former.
+    /// The chain from the preceding CA to this one, for nodes that trust only the former.
     pub bridge: Option<Bridge>,
 }
 
-/// An authority, and the certificate that it signed for its successor.
+/// A CA, and the certificate that it signed for its successor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bridge {
     pub predecessor: CertificateDer<'static>,
@@ -49,11 +49,11 @@ pub struct Bridge {
     pub crossed: CertificateDer<'static>,
 }
 
-/// All authorities of a cluster. One signs; during a rotation a second one is trusted as well.
+/// All CAs of a cluster. One signs; during a rotation a second one is trusted as well.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CaRecord {
     generations: Vec<Generation>,
-    /// The bridges between earlier authorities, newest first. They are in a record of their own, because earlier releases read this one.
+    /// The bridges between earlier CAs, newest first. They are in a record of their own, because earlier releases read this one.
     older: Vec<Bridge>,
 }
 
@@ -76,32 +76,32 @@ impl CaRecord {
         CaRecord { generations: vec![first], older: Vec::new() }
     }
 
-    /// Returns the authority that signs.
+    /// Returns the CA that signs.
     pub fn active(&self) -> &Generation {
         self.of(Stage::Active).expect("no record is made or decoded without it")
     }
 
-    /// Returns the authority in this stage, if there is one. There are never two.
+    /// Returns the CA in this stage, if there is one. There are never two.
     pub fn of(&self, stage: Stage) -> Option<&Generation> {
         self.generations.iter().find(|generation| generation.stage == stage)
     }
 
-    /// Returns all authorities, oldest first.
+    /// Returns all CAs, oldest first.
     pub fn generations(&self) -> &[Generation] {
         &self.generations
     }
 
-    /// Returns the certificates of the trusted authorities.
+    /// Returns the certificates of the trusted CAs.
     pub fn roots(&self) -> Vec<CertificateDer<'static>> {
         self.generations.iter().map(|generation| generation.certificate.clone()).collect()
     }
 
-    /// Returns the certificates that lead a joining node, or an agent that was off, from an older authority to the one that signs.
+    /// Returns the certificates that lead a joining node, or an agent that was off, from an older CA to the one that signs.
     pub fn bridges(&self) -> Vec<CertificateDer<'static>> {
         self.all_bridges().flat_map(|bridge| [bridge.crossed.clone(), bridge.predecessor.clone()]).collect()
     }
 
-    /// Returns the bridges to the active authority and to earlier ones, newest first.
+    /// Returns the bridges to the active CA and to earlier ones, newest first.
     fn all_bridges(&self) -> impl Iterator<Item = &Bridge> {
         let newest = self.active().bridge.as_ref();
         let older = self.older.iter().filter(move |bridge| Some(*bridge) != newest);
@@ -113,17 +113,17 @@ impl CaRecord {
         encode_versioned(VERSION, &self.all_bridges().cloned().collect::<Vec<Bridge>>())
     }
 
-    /// Adds the bridges between earlier authorities, which [`CaRecord::encode_bridges`] has encoded.
+    /// Adds the bridges between earlier CAs, which [`CaRecord::encode_bridges`] has encoded.
     pub fn with_bridges(self, bytes: &[u8]) -> Result<CaRecord, DecodeError> {
         Ok(CaRecord { older: decode_versioned(VERSION, "record of the bridges between CAs", bytes)?, ..self })
     }
 
-    /// Returns the number for a new authority.
+    /// Returns the number for a new CA.
     pub fn next_number(&self) -> u64 {
         self.generations.iter().map(|generation| generation.number).max().unwrap_or(0) + 1
     }
 
-    /// Adds the next authority, which begins a rotation.
+    /// Adds the next CA, which begins a rotation.
     pub fn with_next(&self, next: Generation) -> Result<CaRecord, RotationError> {
         assert_eq!(next.stage, Stage::Next, "it does not sign yet");
         if let Some(other) = self.generations.iter().find(|generation| generation.stage != Stage::Active) {
@@ -134,7 +134,7 @@ impl CaRecord {
         Ok(CaRecord { generations, older: self.older.clone() })
     }
 
-    /// Makes the next authority the active one. The old one is still trusted, but no longer signs.
+    /// Makes the next CA the active one. The old one is still trusted, but no longer signs.
     pub fn with_next_active(&self) -> Result<CaRecord, RotationError> {
         self.of(Stage::Next).ok_or(RotationError::NothingNext)?;
         let mut generations = self.generations.clone();
@@ -147,7 +147,7 @@ impl CaRecord {
         Ok(CaRecord { generations, older: self.older.clone() })
     }
 
-    /// Removes all authorities but the active one. That completes a rotation, or aborts it if the next one does not sign yet.
+    /// Removes all CAs but the active one. That completes a rotation, or aborts it if the next one does not sign yet.
     pub fn settled(&self) -> CaRecord {
         CaRecord { generations: vec![self.active().clone()], older: self.older.clone() }
     }
@@ -268,7 +268,7 @@ mod tests {
             let kept = record.encode_bridges();
             let next = Generation { bridge: Some(bridge(number)), ..generation(number.into(), Stage::Next) };
             record = record.with_next(next).unwrap().with_next_active().unwrap().settled().with_bridges(&kept).unwrap();
-            // The record of the bridges is written before the rotation begins, and also read while the same authority is active.
+            // The record of the bridges is written before the rotation begins, and also read while the same CA is active.
             let again = record.clone().with_bridges(&record.encode_bridges()).unwrap();
             assert_eq!(again.bridges(), record.bridges());
         }

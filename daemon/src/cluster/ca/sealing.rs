@@ -1,4 +1,4 @@
-//! The sealing keys, which encrypt the private key of the authority. Each member has them in a file; they are never in the replicated state.
+//! The sealing keys, which encrypt the private key of the CA. Each member has them in a file; they are never in the replicated state.
 //!
 //! The file is text, so that an operator or a credential store can provide it. Its lines are
 //! `konsul-sealing-key-v1 <64 hex digits>`, with the newest key last. Lines that begin with `#` are comments.
@@ -193,7 +193,7 @@ impl SealingKeys {
         self.keys.iter().map(SealingKey::id).collect()
     }
 
-    /// Returns the key that new authorities are sealed with.
+    /// Returns the key that new CAs are sealed with.
     pub fn newest(&self) -> Option<&SealingKey> {
         self.keys.last()
     }

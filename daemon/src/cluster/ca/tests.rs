@@ -17,7 +17,7 @@ fn term(life: Duration) -> Term {
     Term { now_ms: NOW_MS, life }
 }
 
-/// Returns whether webpki accepts this chain as a client's, with these authorities and at this time.
+/// Returns whether webpki accepts this chain as a client's, with these CAs and at this time.
 fn accepted(roots: &[&CertificateDer<'static>], chain: &[&CertificateDer<'static>], at_ms: u64) -> bool {
     let mut store = RootCertStore::empty();
     roots.iter().for_each(|root| store.add((*root).clone()).unwrap());

@@ -5,18 +5,18 @@ use crate::clock::Timestamp;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The answer of one method.
+/// The response of one method.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Answer {
     /// Contact points as `ip:port`, in the order in which to try them.
     pub(super) points: Vec<String>,
-    /// How long the answer is valid, according to the server.
+    /// How long the response is valid, according to the server.
     pub(super) ttl: Duration,
     /// Messages about records that cannot be used.
     pub(super) wrong: Vec<String>,
 }
 
-/// The reason why a method gave no answer.
+/// The reason why a method gave no response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Failure {
     /// The operation that failed. Stays the same while the same operation fails.
@@ -47,10 +47,10 @@ pub(super) struct Track {
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 /// Longest pause without contact points: new records are found after this time at the latest.
 const BACKOFF_MAX: Duration = Duration::from_secs(15);
-/// Shortest time that an answer is used. A TTL of zero means that it must not be cached, but more frequent queries would not help.
+/// Shortest time that a response is used. A TTL of zero means that it must not be cached, but more frequent queries would not help.
 const TTL_MIN: Duration = Duration::from_secs(1);
 const TTL_MAX: Duration = Duration::from_secs(3600);
-/// Longest time that an answer with unusable records is used, because they may be corrected at any time.
+/// Longest time that a response with unusable records is used, because they may be corrected at any time.
 const WRONG_TTL_MAX: Duration = Duration::from_secs(30);
 
 /// Returns the pause after this number of unsuccessful tries. It doubles up to `max`. `chance`, from 0 to 1, shortens it by up to
@@ -87,7 +87,7 @@ impl Track {
         }
     }
 
-    /// Processes an answer. Returns whether it differs from what was logged last, and which unusable records are new.
+    /// Processes a response. Returns whether it differs from what was logged last, and which unusable records are new.
     pub(super) fn answered(&mut self, answer: Answer, now: Timestamp, chance: f64) -> (bool, Vec<String>) {
         let wrong: BTreeSet<String> = answer.wrong.into_iter().collect();
         let new_wrong = wrong.difference(&self.wrong).cloned().collect();

@@ -1,4 +1,4 @@
-//! Decides whether a host with an agent may have the name that it requests.
+//! Decides whether an agent may have the name that it requests.
 
 use crate::clock::{Clock, Timestamp};
 use crate::cluster::cluster_host::ClusterHost;

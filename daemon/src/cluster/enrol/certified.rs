@@ -1,5 +1,5 @@
-//! Admits nodes without a token: by a certificate of an external authority, or, in a cluster without encryption, because they
-//! can connect to the peer port. A removed node can join again in this way until its certificate expires or the authority
+//! Admits nodes without a token: by a certificate of an external CA, or, in a cluster without encryption, because they
+//! can connect to the peer port. A removed node can join again in this way until its certificate expires or the CA
 //! is replaced, so each such join is recorded in the audit.
 
 use super::server::Enroller;

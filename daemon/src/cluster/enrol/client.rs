@@ -29,7 +29,7 @@ pub struct Applicant {
     pub http: String,
     /// Whether it forms a cluster if a majority of the nodes that it asks is in none and promises not to form one.
     pub former: bool,
-    /// The cluster versions that its program supports.
+    /// The cluster versions that its binary supports.
     pub understands: SupportedVersions,
     /// The name of the datacenter in its configuration.
     pub datacenter: ToldDatacenter,
@@ -37,7 +37,7 @@ pub struct Applicant {
     pub key: KeyPair,
 }
 
-/// The verified answer of a node.
+/// The verified response of a node.
 pub enum Answer {
     /// This node is a member.
     Admitted(Box<Admitted>),
@@ -67,7 +67,7 @@ pub struct Admitted {
     pub fork: ToldFork,
 }
 
-/// The reason why there is no valid answer.
+/// The reason why there is no valid response.
 #[derive(Debug, thiserror::Error)]
 pub enum AskError {
     #[error("make a certificate signing request")]

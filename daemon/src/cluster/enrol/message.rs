@@ -1,11 +1,11 @@
-//! The requests of nodes without a certificate, and the answers.
+//! The requests of nodes without a certificate, and the responses.
 //!
 //! ```text
 //! envelope = version: u8 (1)  body: bytes  proven: bool  proof: 64 bytes if proven
 //! ```
 //!
 //! The proof covers the body and the TLS connection that it is sent on (see `token`), so a recorded envelope is worthless
-//! on another connection. A request always has a proof. An answer has one if the client could not verify the
+//! on another connection. A request always has a proof. A response has one if the client could not verify the
 //! server's certificate.
 
 use crate::cluster::datacenter::ToldDatacenter;
@@ -59,7 +59,7 @@ pub struct EnrolRequest {
     pub former: bool,
     /// The certificate signing request (DER).
     pub csr: Vec<u8>,
-    /// The cluster versions that its program supports.
+    /// The cluster versions that its binary supports.
     pub understands: SupportedVersions,
     /// The name of the datacenter in its configuration.
     pub datacenter: ToldDatacenter,
@@ -77,7 +77,7 @@ impl EnrolRequest {
     }
 }
 
-/// The granted membership, with everything that a member needs. A host with an agent is no member: its node id is 0, and it gets no
+/// The granted membership, with everything that a member needs. An agent is no member: its node id is 0, and it gets no
 /// certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Granted {
@@ -86,7 +86,7 @@ pub struct Granted {
     pub node_id: u64,
     /// The role of the node once it has caught up.
     pub role: JoinRole,
-    /// Its certificate. The bridges may begin at an older authority, which the token pins.
+    /// Its certificate. The bridges may begin at an older CA, which the token pins.
     pub signed: Signed,
     /// Addresses of the members, `host:port`.
     pub contacts: Vec<String>,
@@ -96,7 +96,7 @@ pub struct Granted {
     pub fork: ToldFork,
 }
 
-/// The answer to an [`EnrolRequest`].
+/// The response to an [`EnrolRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EnrolAnswer {
     /// The node is a member, or the host is served by the cluster.
@@ -124,11 +124,11 @@ pub enum RefusalCode {
     Csr,
     /// There were too many attempts from this address.
     TooMany,
-    /// The cluster has no authority of its own, because it uses external certificates.
+    /// The cluster has no CA of its own, because it uses external certificates.
     NoAuthority,
     /// The node cannot be admitted at the moment. It may try again.
     NotNow,
-    /// The program of the node is too old for commands that the log may contain, or too new.
+    /// The binary of the node is too old for commands that the log may contain, or too new.
     Version,
     /// The leader cannot connect to the address of the node.
     Port,

@@ -41,11 +41,11 @@ pub struct EnrollerParts {
     pub clock: Clock,
     /// Rate limit for each address.
     pub rate: RateConfig,
-    /// The bootstrap token that this node was started with, if any. Nodes that join with it require a proof of it in the answer.
+    /// The bootstrap token that this node was started with, if any. Nodes that join with it require a proof of it in the response.
     pub token: Option<Token>,
     /// The epoch of the cluster.
     pub epoch: u32,
-    /// When each host with an agent was heard last.
+    /// When each agent was heard last.
     pub agents: AgentLiveness,
     /// The name of the datacenter that this member uses.
     pub datacenter: String,
@@ -197,7 +197,7 @@ impl Enroller {
         Ok(self.granted(node_id, role, signed)?)
     }
 
-    /// Returns the answer for an admitted node.
+    /// Returns the response for an admitted node.
     fn granted(&self, node_id: u64, role: JoinRole, signed: Signed) -> Result<Granted, Denied> {
         let consensus = &self.parts.consensus;
         let contacts = consensus.status().members.into_iter().map(|member| member.peer.info.rpc).collect();
@@ -259,7 +259,7 @@ impl Enroller {
         Ok(())
     }
 
-    /// Admits a host with an agent. The cluster then knows its key, so it needs no certificate.
+    /// Admits an agent. The cluster then knows its key, so it needs no certificate.
     async fn admit_agent(
         &self,
         from: SocketAddr,
@@ -303,7 +303,7 @@ impl Enroller {
         Ok(committed.outcome.map_err(spent)?)
     }
 
-    /// Returns the id of a node that was admitted before but did not receive the answer.
+    /// Returns the id of a node that was admitted before but did not receive the response.
     fn admitted_before(&self, request: &EnrolRequest) -> Option<u64> {
         let members = self.parts.consensus.status().members.into_iter();
         let mut same = members.filter(|member| {
@@ -352,7 +352,7 @@ fn read(request: &[u8]) -> Result<(Envelope<'_>, EnrolRequest), String> {
     Ok((envelope, request))
 }
 
-/// Encodes an answer. It contains a proof if the client needs one because it could not verify a certificate.
+/// Encodes a response. It contains a proof if the client needs one because it could not verify a certificate.
 fn sealed(answer: &EnrolAnswer, token: Option<&Token>, exporter: &[u8; 32]) -> Vec<u8> {
     let body = answer.encode();
     let proof = token.filter(|token| matches!(token.purpose(), Purpose::Bootstrap { .. }));

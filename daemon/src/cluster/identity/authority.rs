@@ -1,4 +1,4 @@
-//! This node's access to the cluster's authority: the record in the replicated state, and the key if this node has it.
+//! This node's access to the cluster's CA: the record in the replicated state, and the key if this node has it.
 //!
 //! Every member has the sealing key, so each of them can sign, also as the only one that is left. A request over the peer channel is answered
 //! according to the identity that the connection proves, not to its content: a certificate for the client's own node id and name, or a
@@ -26,7 +26,7 @@ use std::time::Duration;
 /// Time limit for a request to another member, which answers at once if it is healthy.
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The reason why the authority could not do something.
+/// The reason why the CA could not do something.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
     #[error("read the CA record from the state")]
@@ -94,7 +94,7 @@ struct Inner {
     life: Duration,
     clock: Clock,
     keys: Mutex<SealingKeys>,
-    /// The unsealed active authority, with the fingerprint of its certificate.
+    /// The unsealed active CA, with the fingerprint of its certificate.
     unsealed: Mutex<Option<([u8; 32], Arc<Ca>)>>,
     /// The members that a rotation waits for. Used on the leader.
     waiting: Mutex<Vec<Waiting>>,
@@ -103,7 +103,7 @@ struct Inner {
 }
 
 impl Authority {
-    /// Creates the access of this node. `tls`: its certificate, and the authorities that it trusts. `life`: how long certificates that it
+    /// Creates the access of this node. `tls`: its certificate, and the CAs that it trusts. `life`: how long certificates that it
     /// signs are valid.
     pub fn new(consensus: Consensus, tls: Tls, keys: SealingKeys, life: Duration, clock: Clock) -> Authority {
         let (unsealed, waiting, replaced) = Default::default();
@@ -136,7 +136,7 @@ impl Authority {
         self.inner.clock.wall().as_millis()
     }
 
-    /// Returns the record in this node's state; `None`: the cluster has no authority, or not yet.
+    /// Returns the record in this node's state; `None`: the cluster has no CA, or not yet.
     pub fn stored(&self) -> Result<Option<Stored>, AuthorityError> {
         let view = self.inner.consensus.state().view()?;
         let Some((value, index)) = view.record(KEY.as_bytes())? else { return Ok(None) };
@@ -148,15 +148,15 @@ impl Authority {
         Ok(Some(Stored { record, index: index.get() }))
     }
 
-    /// Returns the public key of the active authority, which join tokens pin; `None`: there is no authority.
+    /// Returns the public key of the active CA, which join tokens pin; `None`: there is no CA.
     pub fn pin(&self) -> Result<Option<[u8; 32]>, AuthorityError> {
         let Some(Stored { record, .. }) = self.stored()? else { return Ok(None) };
         let facts = Facts::of(&record.active().certificate).map_err(CaError::Certificate)?;
         Ok(Some(facts.spki_sha256))
     }
 
-    /// Returns the public key by which a host without a server recognizes every member. During a rotation it is that of the retiring
-    /// authority: some members still use its certificates, and those of the new authority lead back to it.
+    /// Returns the public key by which an agent recognizes every member. During a rotation it is that of the retiring
+    /// CA: some members still use its certificates, and those of the new CA lead back to it.
     pub fn pin_of_all(&self) -> Result<Option<[u8; 32]>, AuthorityError> {
         let Some(Stored { record, .. }) = self.stored()? else { return Ok(None) };
         let trusted = record.of(Stage::Retiring).unwrap_or_else(|| record.active());
@@ -230,7 +230,7 @@ impl Authority {
         lock(&self.inner.keys).add(key)
     }
 
-    /// Returns this node's certificate data, trusted authorities and sealing key ids.
+    /// Returns this node's certificate data, trusted CAs and sealing key ids.
     pub fn shown(&self) -> Shown {
         let own = self.inner.tls.own();
         let keys = lock(&self.inner.keys);
@@ -331,7 +331,7 @@ impl MemberService for Authority {
     }
 }
 
-/// Changes of the authority.
+/// Changes of the CA.
 impl Authority {
     /// Writes the record of a new cluster into the replicated state, unless there is one. It is safe to repeat this.
     pub async fn write_founding(&self, record: &CaRecord) -> Result<(), AuthorityError> {
@@ -341,7 +341,7 @@ impl Authority {
         }
     }
 
-    /// Creates the authority of a single-node cluster that was formed without one, and this node's certificate. An authority from a
+    /// Creates the CA of a single-node cluster that was formed without one, and this node's certificate. A CA from a
     /// restored state is replaced, because its key was lost with the former cluster.
     pub async fn found_late(&self, files: &IdentityFiles) -> Result<(), AuthorityError> {
         let before = self.stored()?.map_or(0, |stored| stored.index);
@@ -359,7 +359,7 @@ impl Authority {
         Ok(self.inner.tls.replace(&material)?)
     }
 
-    /// Asks the leader to begin a rotation of the authority. Returns the number of the next one.
+    /// Asks the leader to begin a rotation of the CA. Returns the number of the next one.
     pub async fn rotate(&self) -> Result<u64, AuthorityError> {
         match self.ask_leader(&MemberRequest::Rotate).await? {
             MemberAnswer::Rotating { number } => Ok(number),
@@ -379,7 +379,7 @@ impl Authority {
         *lock(&self.inner.waiting) = waiting;
     }
 
-    /// Creates the next authority on the leader. It is sealed with a new sealing key, so that knowing the old one is of no use.
+    /// Creates the next CA on the leader. It is sealed with a new sealing key, so that knowing the old one is of no use.
     async fn begin_rotation(&self) -> Result<u64, AuthorityError> {
         let Stored { record, index } = self.stored()?.ok_or(AuthorityError::None)?;
         if let Some(busy) = record.generations().iter().find(|generation| generation.stage != Stage::Active) {
@@ -397,7 +397,7 @@ impl Authority {
         Ok(number)
     }
 
-    /// Keeps the way from earlier authorities, which tokens and agents that are off may still know. The next authority replaces the record that
+    /// Keeps the way from earlier CAs, which tokens and agents that are off may still know. The next CA replaces the record that
     /// has the newest bridge.
     async fn keep_bridges(&self, record: &CaRecord) -> Result<(), AuthorityError> {
         let (key, value) = (BRIDGES_KEY.as_bytes(), record.encode_bridges());

@@ -1,4 +1,4 @@
-//! The state of a node's identity for operators: its certificate, the authority that signed it, and the encryption of connections.
+//! The state of a node's identity for operators: its certificate, the CA that signed it, and the encryption of connections.
 
 use super::authority::Authority;
 use super::certificate_files::CertificateFiles;
@@ -14,7 +14,7 @@ use std::time::Duration;
 pub struct CertificateStatus {
     /// TLS of this node; `None`: its connections are not encrypted.
     pub tls: Option<Tls>,
-    /// The cluster's authority; `None`: certificates come from files, or there are none.
+    /// The cluster's CA; `None`: certificates come from files, or there are none.
     pub authority: Option<Authority>,
     /// The certificate files, if the operator provides them.
     pub brought: Option<CertificateFiles>,
@@ -28,7 +28,7 @@ pub struct CertificateStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnCertificate {
     pub facts: Facts,
-    /// Number of the cluster's authority that signed it; `None`: an external authority did.
+    /// Number of the cluster's CA that signed it; `None`: an external CA did.
     pub authority: Option<u64>,
     /// Time until it expires; zero if it has expired.
     pub left: Duration,

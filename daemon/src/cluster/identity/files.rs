@@ -77,7 +77,7 @@ impl IdentityFiles {
         self.dir.join("joining.key")
     }
 
-    /// Path of the record of a new authority that is not in the replicated state yet. The key in it is sealed.
+    /// Path of the record of a new CA that is not in the replicated state yet. The key in it is sealed.
     fn founding(&self) -> PathBuf {
         self.dir.join("founding.ca")
     }
@@ -120,7 +120,7 @@ impl IdentityFiles {
         Ok(())
     }
 
-    /// Stores the authorities that this node trusts.
+    /// Stores the CAs that this node trusts.
     pub fn store_roots(&self, roots: &[CertificateDer<'static>]) -> Result<(), IdentityError> {
         durable::write(&self.roots(), pem_all(roots).as_bytes()).map_err(IdentityError::Write)
     }
@@ -153,14 +153,14 @@ impl IdentityFiles {
         durable::remove(&self.joining()).map(drop).map_err(IdentityError::Write)
     }
 
-    /// Stores the record of a new authority until the replicated state contains it.
+    /// Stores the record of a new CA until the replicated state contains it.
     pub fn store_founding(&self, record: &CaRecord) -> Result<(), IdentityError> {
         assert_eq!(record.active().stage, Stage::Active, "a record has one that signs");
         durable::create_dir_all(&self.dir).map_err(IdentityError::Write)?;
         durable::write(&self.founding(), &record.encode()).map_err(IdentityError::Write)
     }
 
-    /// Returns the record of a new authority, if the replicated state does not contain it yet.
+    /// Returns the record of a new CA, if the replicated state does not contain it yet.
     pub fn load_founding(&self) -> Result<Option<CaRecord>, IdentityError> {
         let path = self.founding();
         let Some(bytes) = read(&path)? else { return Ok(None) };

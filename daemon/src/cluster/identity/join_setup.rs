@@ -1,4 +1,4 @@
-//! Sets up what other nodes need to join this one: an authority, an open port and an address. A node that formed a single-node cluster
+//! Sets up what other nodes need to join this one: a CA, an open port and an address. A node that formed a single-node cluster
 //! by itself has none of them.
 //!
 //! A single node does not need them. Without them it starts faster, opens no port to the network, and several such nodes can run on one
@@ -96,7 +96,7 @@ impl JoinSetup {
         self.finish(async move { complete(&mut *missing.lock().await).await }).await
     }
 
-    /// Returns when the cluster has an authority, which is also needed to seal secrets. Other nodes cannot join yet.
+    /// Returns when the cluster has a CA, which is also needed to seal secrets. Other nodes cannot join yet.
     pub async fn found(&self) -> Result<(), JoinSetupError> {
         let missing = Arc::clone(&self.missing);
         self.finish(async move {

@@ -13,21 +13,21 @@ pub enum MemberRequest {
     Renew { csr: Vec<u8> },
     /// Asks a member for a sealing key. Only members receive it.
     SealingKey { id: SealingKeyId },
-    /// Asks a node for its certificate data and the authorities that it trusts.
+    /// Asks a node for its certificate data and the CAs that it trusts.
     Show,
-    /// Asks the leader to begin a rotation of the authority.
+    /// Asks the leader to begin a rotation of the CA.
     Rotate,
     /// Asks the leader which members a rotation waits for.
     Progress,
 }
 
-/// The answer to a [`MemberRequest`].
+/// The response to a [`MemberRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberAnswer {
     Signed(Signed),
     SealingKey(SealingKey),
     Shown(Shown),
-    /// The rotation to the authority with this number has begun.
+    /// The rotation to the CA with this number has begun.
     Rotating {
         number: u64,
     },
@@ -42,24 +42,24 @@ pub enum MemberAnswer {
     },
 }
 
-/// A certificate, and the authorities that verify it.
+/// A certificate, and the CAs that verify it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Signed {
     /// The certificate, then any intermediates.
     pub chain: Vec<CertificateDer<'static>>,
-    /// The authorities to trust.
+    /// The CAs to trust.
     pub roots: Vec<CertificateDer<'static>>,
-    /// Certificates that lead from an older authority to the one that signed.
+    /// Certificates that lead from an older CA to the one that signed.
     pub bridges: Vec<CertificateDer<'static>>,
 }
 
-/// A node's certificate data, and the authorities that it trusts.
+/// A node's certificate data, and the CAs that it trusts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shown {
-    /// Key identifier of the authority that signed its certificate; empty if the certificate has none.
+    /// Key identifier of the CA that signed its certificate; empty if the certificate has none.
     pub issuer: Vec<u8>,
     pub not_after_ms: u64,
-    /// SHA-256 of each trusted authority.
+    /// SHA-256 of each trusted CA.
     pub roots: Vec<[u8; 32]>,
     pub sealing_keys: Vec<SealingKeyId>,
 }

@@ -1,4 +1,4 @@
-//! The identity of this node. Its certificate is renewed and the authority is rotated without a restart.
+//! The identity of this node. Its certificate is renewed and the CA is rotated without a restart.
 //!
 //! The order in which the node uses this module:
 //!
@@ -7,7 +7,7 @@
 //!    This single `Tls` (in one `Transport`) serves the port, the pool and everything below, for the life of the process.
 //!    If `tls.cert_file` is set, none of this applies: `Tls::open`.
 //! 2. **Forming a cluster** (`cluster init`, or the former among several nodes): [`found`] with `SealingKeys`, `tls.replace(&material)`,
-//!    and the storage's `become_member`. The [`IdentityRenewer`] writes the authority's record once this node leads.
+//!    and the storage's `become_member`. The [`IdentityRenewer`] writes the CA's record once this node leads.
 //! 3. **Joining**: an `enrol::Applicant` with the key of [`IdentityFiles::joining_key`], and `enrol::join` at each contact
 //!    point. Once admitted: [`IdentityFiles::store`], `tls.replace`, the storage's `become_member`, then
 //!    [`IdentityFiles::remove_joining_key`]. After a crash in between, the same key with the same token gets the same id.

@@ -1,10 +1,10 @@
-//! Creates the authority of a new cluster, and the certificate of its first node.
+//! Creates the CA of a new cluster, and the certificate of its first node.
 
 use super::files::{IdentityError, IdentityFiles};
 use crate::cluster::ca::{self, Ca, CaError, CaRecord, SealingError, SealingKey, SealingKeys, Stage, Subject, Term};
 use crate::tls::Material;
 
-/// The reason why no authority was created.
+/// The reason why no CA was created.
 #[derive(Debug, thiserror::Error)]
 pub enum FoundError {
     #[error("create the certificate authority of the new cluster")]
@@ -15,7 +15,7 @@ pub enum FoundError {
     Keep(#[from] IdentityError),
 }
 
-/// A new authority, and the certificate that it signed for the first node.
+/// A new CA, and the certificate that it signed for the first node.
 pub(super) struct NewAuthority {
     pub(super) record: CaRecord,
     pub(super) material: Material,
@@ -40,8 +40,8 @@ pub(super) fn make(keys: &mut SealingKeys, first: &Subject, term: Term) -> Resul
     Ok(NewAuthority { record, material })
 }
 
-/// Creates the authority of a new cluster and the certificate of its first node. When this returns, everything is on disk:
-/// the sealing key, the sealed authority (until the replicated state contains it, see [`super::IdentityRenewer`]) and the identity.
+/// Creates the CA of a new cluster and the certificate of its first node. When this returns, everything is on disk:
+/// the sealing key, the sealed CA (until the replicated state contains it, see [`super::IdentityRenewer`]) and the identity.
 /// After a crash this can be repeated from the beginning.
 pub fn found(
     files: &IdentityFiles,

@@ -1,4 +1,4 @@
-//! Keeps a node's identity valid. The keeper renews the certificate when a third of its life is left, follows the authorities in
+//! Keeps a node's identity valid. The renewer renews the certificate when a third of its life is left, follows the CAs in
 //! the replicated state, and collects the sealing keys. Existing connections are not affected.
 //!
 //! The leader signs certificates. A member that reaches no leader before its certificate expires signs for itself. It has the keys for
@@ -145,7 +145,7 @@ impl IdentityRenewer {
         }
     }
 
-    /// Trusts the authorities in the record, and no others.
+    /// Trusts the CAs in the record, and no others.
     fn follow(&mut self, record: &CaRecord) {
         let (tls, roots, bridges) = (self.authority.tls(), record.roots(), record.bridges());
         let Some(mut material) = tls.material() else { return };
@@ -153,7 +153,7 @@ impl IdentityRenewer {
             return;
         }
         (material.roots, material.bridges) = (roots, bridges);
-        // Stored on disk first, so that a restart does not lose the authorities that are in use.
+        // Stored on disk first, so that a restart does not lose the CAs that are in use.
         let kept = self.files.store_roots(&material.roots);
         if let Err(error) = kept {
             return self.tell(&error);
@@ -282,7 +282,7 @@ impl IdentityRenewer {
         Ok(renewed)
     }
 
-    /// Uses a new certificate if it is for this node and from an authority in the replicated state.
+    /// Uses a new certificate if it is for this node and from a CA in the replicated state.
     fn take(
         &self,
         signed: Signed,

@@ -1,4 +1,4 @@
-//! Rotates the authority. First all members trust the new one, then all use it, and then the old one is removed. Each step waits for every
+//! Rotates the CA. First all members trust the new one, then all use it, and then the old one is removed. Each step waits for every
 //! member, and reports the members that it waits for.
 
 use super::authority::{Authority, AuthorityError, Stored};
@@ -22,11 +22,11 @@ enum Step {
     Nothing,
     /// Wait, because these members are not ready.
     Wait(Vec<Waiting>),
-    /// All members trust the next authority and every member can sign with it, so it becomes the active one.
+    /// All members trust the next CA and every member can sign with it, so it becomes the active one.
     Activate,
-    /// No member uses the retiring authority, so it is removed.
+    /// No member uses the retiring CA, so it is removed.
     Forget,
-    /// No member has the key of the next authority, which was lost with the leader that created it. The rotation is aborted.
+    /// No member has the key of the next CA, which was lost with the leader that created it. The rotation is aborted.
     GiveUp,
 }
 
@@ -142,7 +142,7 @@ mod tests {
         Rotation { first, both, old, new }
     }
 
-    /// Returns a member that trusts the authorities in `record`, and has a certificate of generation `issuer` and these sealing keys.
+    /// Returns a member that trusts the CAs in `record`, and has a certificate of generation `issuer` and these sealing keys.
     fn seen(node_id: u64, record: &CaRecord, issuer: usize, keys: &[&SealingKey]) -> Seen {
         let key_id = Facts::of(&record.generations()[issuer].certificate).unwrap().key_id.unwrap();
         let shown = Shown {

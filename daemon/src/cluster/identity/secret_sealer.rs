@@ -34,7 +34,7 @@ struct DataKeys {
 pub struct SecretSealer(Authority);
 
 impl SecretSealer {
-    /// Creates the vault of a cluster that has its own authority.
+    /// Creates the sealer of a cluster that has its own CA.
     pub fn of(authority: &Authority) -> SecretSealer {
         SecretSealer(authority.clone())
     }
@@ -91,7 +91,7 @@ impl SecretSealer {
         Ok(self.read()?.keys.iter().map(|key| key.sealing_key).collect())
     }
 
-    /// Seals the data keys again after the authority's sealing key has changed. Runs on the leader.
+    /// Seals the data keys again after the CA's sealing key has changed. Runs on the leader.
     pub async fn follow(&self) -> Result<(), AuthorityError> {
         let Some(Stored { record, .. }) = self.0.stored()? else { return Ok(()) };
         let known = self.read()?;

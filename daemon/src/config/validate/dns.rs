@@ -69,7 +69,7 @@ impl Check<'_> {
         (!servers.is_empty()).then(|| Recursion { servers, clients: self.get(&keys::DNS_RECURSOR_CLIENTS) })
     }
 
-    /// An agent with recursors has to know its own names without a server, so it does not inherit them.
+    /// An agent with recursors has to know its own names during an outage, so it does not inherit them.
     fn overrides(&self, has_recursors: bool) -> DnsOverrides {
         let seconds = |key| self.if_set(key).map(|_| self.seconds(key));
         DnsOverrides {

@@ -1,4 +1,4 @@
-//! The newest answer to each question that clients of a host without a server have asked.
+//! The newest answer to each question that clients of an agent have asked.
 //!
 //! A server sends each change of the answers to repeated questions (see `followed`), so most queries need no server. The replies to forwarded
 //! queries are stored in the same entries, and replace the servers in an outage.
@@ -36,7 +36,7 @@ pub(super) struct Moment {
     pub(super) have_all_failed: bool,
     /// The time since a server with a leader last answered.
     pub(super) silence: Option<Duration>,
-    /// Changes whenever the rights may have changed on which the answer depends.
+    /// Changes whenever the permissions may have changed on which the answer depends.
     pub(super) rights: u64,
 }
 
@@ -99,7 +99,7 @@ enum Feed {
     Ended(Instant),
 }
 
-/// Returns whether this may name a prepared query, which can have the rights of a token. Such questions are not followed.
+/// Returns whether this may name a prepared query, which can have the permissions of a token. Such questions are not followed.
 pub(super) fn may_use_token(question: &Query) -> bool {
     question.name().iter().any(|label| label.eq_ignore_ascii_case(b"query"))
 }
@@ -146,7 +146,7 @@ impl Entry {
         }
     }
 
-    /// Returns the answer, unless clients may have lost the right to it.
+    /// Returns the answer, unless clients may have lost the permission to read it.
     fn answer(&mut self, rights: u64) -> Option<&mut Answer> {
         self.answer.as_mut().filter(|answer| answer.rights == rights)
     }

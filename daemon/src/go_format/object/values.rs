@@ -1,4 +1,4 @@
-//! The types of members: texts, numbers, durations, lists and maps.
+//! The types of fields: texts, numbers, durations, lists and maps.
 
 use super::{JsonType, Names, Place, Why, Wrong, go_type};
 use crate::go_format::duration;

@@ -50,7 +50,7 @@ pub(super) struct Server {
     pub(super) healthy: bool,
     /// The time since which `healthy` has its value.
     pub(super) stable_since: u64,
-    /// The time of its last answer, or of the beginning of this term.
+    /// The time of its last response, or of the beginning of this term.
     pub(super) heard_at: u64,
 }
 

@@ -1,6 +1,6 @@
 //! Renames a member while it is stopped.
 //!
-//! Other members identify it by its node id, which its certificate contains. A member has the keys of the cluster's authority and
+//! Other members identify it by its node id, which its certificate contains. A member has the keys of the cluster's CA and
 //! can therefore sign a certificate with the new name. When the node starts, it announces the name, and the leader records it.
 
 use super::owner::work_as_owner;

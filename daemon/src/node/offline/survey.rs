@@ -43,7 +43,7 @@ pub(super) fn survey(config: Config) -> Found<Survey> {
         let why = format!("{} does not belong to a member of a cluster; nothing was changed", dir.display());
         return Err((PRECONDITION, why));
     };
-    // In the new epoch, the question would stop the former members.
+    // In the new epoch, the request would stop the former members.
     let (members, asking_epoch) = match unstarted(&dir, &members, epoch) {
         Some(TakeOver { fork, former, .. }) => (former.into_iter().map(as_member).collect(), fork.epoch),
         None => (members, epoch),

@@ -1,10 +1,10 @@
-//! Builds DescribeInstances requests of EC2's query API (a form), and parses the answers (XML). Does no I/O.
+//! Builds DescribeInstances requests of EC2's query API (a form), and parses the responses (XML). Does no I/O.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use std::net::IpAddr;
 
-/// One page of an answer.
+/// One page of a response.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Page {
     pub(super) addresses: Vec<IpAddr>,

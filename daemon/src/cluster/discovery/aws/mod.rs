@@ -18,14 +18,14 @@ use sign::signed;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-/// How long an answer is used. Instances come and go, and EC2 limits the rate of requests.
+/// How long a response is used. Instances come and go, and EC2 limits the rate of requests.
 const HOLDS: Duration = Duration::from_secs(60);
 /// Number of pages that are read at most, each with up to a thousand instances.
 const PAGES_MAX: usize = 20;
-/// Longest answer. A thousand instances are about 5 MB.
+/// Longest response. A thousand instances are about 5 MB.
 const BODY_BYTES_MAX: usize = 32 << 20;
 
-/// The reason why EC2 gave no usable answer.
+/// The reason why EC2 gave no usable response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AwsError {
     #[error("read the AWS credentials")]
