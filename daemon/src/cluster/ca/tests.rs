@@ -47,7 +47,7 @@ fn a_certificate_names_the_member_we_mean_and_is_believed_for_its_time_only() {
     assert!(good_at(NOW_MS) && good_at(NOW_MS - three_days_ms) && good_at(facts.validity.not_after_ms));
     assert!(!good_at(NOW_MS - three_days_ms - 1_000) && !good_at(facts.validity.not_after_ms + 1_000));
     let other = Ca::create(CLUSTER, NOW_MS).unwrap();
-    assert!(!accepted(&[other.certificate()], &[&certificate], NOW_MS), "of another authority");
+    assert!(!accepted(&[other.certificate()], &[&certificate], NOW_MS), "of another CA");
 }
 
 #[test]
