@@ -187,7 +187,7 @@ impl Client {
             // `serializable`, field 7, is true.
             read.extend_from_slice(&[7 << 3, 1]);
         }
-        // A shorter answer contains no value, because the key does not exist.
+        // A shorter response contains no value, because the key does not exist.
         Ok(self.call("Range", &read).await?.is_some_and(|bytes| bytes > VALUE_BYTES))
     }
 
@@ -201,7 +201,7 @@ impl Client {
         write
     }
 
-    /// Calls a method of etcd's service `KV`. Returns the size of the answer, or `None` if etcd refused the request.
+    /// Calls a method of etcd's service `KV`. Returns the size of the response, or `None` if etcd refused the request.
     async fn call(&mut self, method: &str, fields: &[u8]) -> anyhow::Result<Option<usize>> {
         let request = Request::post(format!("http://{}/etcdserverpb.KV/{method}", self.server))
             .header(CONTENT_TYPE, "application/grpc")

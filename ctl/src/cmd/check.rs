@@ -138,7 +138,7 @@ async fn check_server(server: &Server, context: &Context) -> Checked {
     }];
     let status = client.get::<ClusterStatus>("/v1/cluster/status").await;
     let cluster_id = status.map_or_else(|_| String::new(), |status| status.cluster_id);
-    // The time is taken before the request, so that a slow answer does not look like a slow clock.
+    // The time is taken before the request, so that a slow response does not look like a slow clock.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
     match metrics(&client).await {
         Ok(metrics) => findings.extend(of_metrics(server, &metrics, now)),
@@ -183,7 +183,7 @@ fn value(metrics: &str, name: &str, label: &str) -> Option<f64> {
 /// Returns the findings about the server's disk, clock and certificate. `now` is the time of this host.
 fn of_metrics(server: &Server, metrics: &str, now: f64) -> Vec<Finding> {
     let mut findings = vec![judged(
-        // A host without a server does not have this metric.
+        // An agent does not have this metric.
         value(metrics, "konsul_store_read_only", "") != Some(1.0),
         format!("the disk of {server} has enough space"),
         format!("{server} refuses writes, because its disk is full: see runbooks/disk-full.md"),
@@ -225,7 +225,7 @@ async fn voters(client: &Client) -> Option<Finding> {
     }
     let found = client.get::<Problems>("/v1/cluster/problems").await.map(|found| found.problems).unwrap_or_default();
     let of_servers = found.into_iter().find(|found| matches!(found.kind, ProblemKind::Member | ProblemKind::Quorum));
-    // Without the right to read it, or while the health has just changed, only autopilot knows more.
+    // Without the permission to read it, or while the health has just changed, only autopilot knows more.
     let runbook = of_servers.as_ref().and_then(|found| found.reason).unwrap_or(Reason::MemberUnhealthy).runbook();
     let what = of_servers
         .map_or_else(|| "a server is not healthy".to_owned(), |found| shown_name(found.explanation.title.as_bytes()));

@@ -3,7 +3,7 @@
 use crate::backup::archive::daemon::Konsuld;
 use std::path::PathBuf;
 
-/// Where the daemon's program is.
+/// Where the daemon's binary is.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct KonsuldArgs {
     /// Path of konsuld, which reads archives and data directories [default: next to konsulctl, else in $PATH]

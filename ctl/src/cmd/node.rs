@@ -86,7 +86,7 @@ fn in_words(what: &str, health: &health::Health) -> String {
     format!("not {what}{}{}", reasons.concat(), warnings.concat())
 }
 
-/// Prints an answer as it is.
+/// Prints a response as it is.
 pub(crate) async fn print(path: &str, context: &Context) -> anyhow::Result<Exit> {
     let mut body = context.client.ask(&ApiRequest::get(path)).await?.bytes().await?;
     if !body.ends_with(b"\n") {

@@ -121,7 +121,7 @@ async fn judged(args: &CanRestart, context: &Context) -> anyhow::Result<Verdict>
     }
 }
 
-/// Returns the verdict of a host with an agent; `None`: the node is a server. An agent answers only this request itself. It would forward
+/// Returns the verdict of an agent; `None`: the node is a server. An agent answers only this request itself. It would forward
 /// the others to its server, which then acts for itself.
 async fn of_agent(context: &Context) -> Option<Verdict> {
     cluster::health(&context.client, "/health/ready").await.ok()?.server?;
@@ -259,7 +259,7 @@ mod tests {
         }
     }
 
-    /// Returns the decision at this time after the first question. The leader heard from all others 40 ms before its report.
+    /// Returns the decision at this time after the first request. The leader heard from all others 40 ms before its report.
     fn judged(nodes: &[(bool, bool)], waited: Duration) -> Judgement {
         let name = |at: usize| format!("n{}", at + 1);
         let member = |(at, (voter, _)): (usize, &(bool, bool))| {

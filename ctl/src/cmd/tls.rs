@@ -1,4 +1,4 @@
-//! `konsulctl tls`: creates certificates for nodes that get none from another authority.
+//! `konsulctl tls`: creates certificates for nodes that get none from another CA.
 //!
 //! The URI `konsul://node/NAME` in its certificate identifies a node.  Keys are never printed and never overwritten.
 

@@ -80,7 +80,7 @@ pub(crate) async fn run_batch(batch: &Batch, context: &Context) -> anyhow::Resul
     bail!("the condition of operation {} was not met{rest}", refused.join(", "))
 }
 
-/// Sends the request. Status 409 is a valid answer here: it lists the operations that failed.
+/// Sends the request. Status 409 is a valid response here: it lists the operations that failed.
 async fn put<'a>(context: &'a Context, path: &str, file: &str) -> anyhow::Result<Answer<'a>> {
     let request = ApiRequest::put(path).bytes(file::read_text(file)?);
     Ok(context.client.ask_or(&request, StatusCode::CONFLICT).await?)

@@ -232,6 +232,6 @@ fn the_longest_gap_spans_the_time_without_a_leader_and_the_clients_go_on() {
     assert_code(&output, 0);
     let report: Value = serde_json::from_str(&stdout(&output)).expect("json");
     let reported = Duration::from_millis(report["longest_gap_ms"].as_u64().expect("gap") + 1);
-    // The last answer before the gap may arrive after its beginning.
+    // The last response before the gap may arrive after its beginning.
     assert!(reported >= gap / 2, "{reported:?} reported, {gap:?} made");
 }

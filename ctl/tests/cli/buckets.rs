@@ -25,7 +25,7 @@ enum Peculiarity {
     NoConditions,
     /// Answers 400 to checksums of single objects, as Backblaze did.
     NoChecksums,
-    /// Answers 501 to checksums of parts, as Cloudflare does. In addition, the answer to the last request of an upload is lost.
+    /// Answers 501 to checksums of parts, as Cloudflare does. In addition, the response to the last request of an upload is lost.
     LosesUploads,
     /// Performs the first write, but answers 503.
     LosesAnswers,

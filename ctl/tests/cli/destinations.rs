@@ -207,7 +207,7 @@ fn an_undo_does_not_revert_an_older_deletion_instead_of_one_that_was_not_kept() 
         what: what.to_owned(),
         outcome: "ok".to_owned(),
     };
-    // The first row is that of the kept deletion, and the second one is about another folder.
+    // The first row is that of the kept deletion, and the second one is about another prefix.
     let kept = row("2026-01-01T00:00:21.000Z", r#"the keys under "app/": about 2"#);
     let other = row("2026-01-02T00:00:00.000Z", r#"the keys under "web/": about 13500"#);
     server.with(|s| s.audit = vec![kept, other]);

@@ -5,7 +5,7 @@ use http_body_util::Full;
 use hyper::{Response, header::HeaderValue};
 use serde_json::{Value, json};
 
-/// Returns the answer to a catalog request, or `None` for any other request.
+/// Returns the response to a catalog request, or `None` for any other request.
 pub(crate) fn answer(path: &str, query: &str) -> Option<Value> {
     let is_passing = query.contains("passing");
     Some(match path {
@@ -32,7 +32,7 @@ pub(crate) fn answer(path: &str, query: &str) -> Option<Value> {
     })
 }
 
-/// Returns the answer of a host to a change of its services. `waits`: the host reaches no server.
+/// Returns the response of a host to a change of its services. `waits`: the host reaches no server.
 pub(crate) fn changed(waits: bool) -> Response<Full<Bytes>> {
     let mut answer = Response::new(Full::default());
     if waits {

@@ -27,7 +27,7 @@ pub(crate) fn refusal(key: &str, query: &str) -> Option<&'static str> {
     )
 }
 
-/// Returns the answer to a request for the history, or `None` for any other request.
+/// Returns the response to a request for the history, or `None` for any other request.
 pub(crate) fn answer(method: &Method, path: &str, query: &str) -> Option<Value> {
     let path = path.strip_prefix("/v1/cluster/history/")?;
     if method == Method::DELETE {

@@ -1,4 +1,4 @@
-//! Tests of the konsulctl program, run against a small server.
+//! Tests of the konsulctl binary, run against a small server.
 
 #![expect(clippy::disallowed_methods, reason = "tests spawn and write as they like")]
 

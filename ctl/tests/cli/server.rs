@@ -38,18 +38,18 @@ pub(crate) struct State {
     pub(crate) unready: Vec<String>,
     /// Number of batches and writes that the server accepts before it rejects them.
     pub(crate) writes_left: Option<u64>,
-    /// The answer to `GET /v1/snapshot`, and the body of the last `PUT`.
+    /// The response to `GET /v1/snapshot`, and the body of the last `PUT`.
     pub(crate) snapshot: Vec<u8>,
-    /// The answer to `GET /v1/cluster/archive`.
+    /// The response to `GET /v1/cluster/archive`.
     pub(crate) archive: Vec<u8>,
     /// Whether the archive differs from the description in its header.
     pub(crate) archive_is_damaged: bool,
     pub(crate) backups: BackupStatus,
-    /// Whether the authority is being replaced.
+    /// Whether the CA is being replaced.
     pub(crate) is_rotating: bool,
     /// The rows of the audit.
     pub(crate) audit: Vec<AuditRow>,
-    /// Whether a recursive answer ends in the middle.
+    /// Whether a recursive response ends in the middle.
     pub(crate) cuts_answers: bool,
     /// The kind of server to imitate.
     pub(crate) kind: Kind,
@@ -240,7 +240,7 @@ async fn kv(method: &Method, key: &str, query: &str, body: Bytes, shared: &Share
                     index.changed().await.expect("the sender lives");
                 }
             };
-            // After the maximum wait, the current state is the answer.
+            // After the maximum wait, the current state is the response.
             let _ = time::timeout(Duration::from_secs(60), woken).await;
         }
         let mut answer = read(key, query, shared);

@@ -81,7 +81,7 @@ fn a_shell_offers_commands_keys_and_nodes() {
     assert_eq!(offered(&["konsulctl", "cluster", "remove", "n"]), ["n1", "n2", "n3"]);
     assert_eq!(offered(&["konsulctl", "cluster", "transfer-leadership", "--to", "n2"]), ["n2"]);
     let nobody = ["konsulctl", "--server", "127.0.0.1:1", "kv", "get", "app/"];
-    assert_eq!(offered(&nobody), Vec::<String>::new(), "without a server it is silent");
+    assert_eq!(offered(&nobody), Vec::<String>::new(), "completion is silent if no server is reachable");
 }
 
 #[test]

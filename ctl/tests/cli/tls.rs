@@ -68,7 +68,7 @@ fn keys_are_their_owners_alone_and_never_overwritten() {
         assert_code(&run(&server, dir.path(), &args), 1);
         assert_eq!(fs::read(&key).expect("key"), before);
         assert_code(&run(&server, dir.path(), &["kv", "list"]), 0);
-        // The node's certificate needs the authority.
+        // The node's certificate needs the CA.
         if file == "ca.pem" {
             fs::remove_file(&key).expect("remove");
             assert_code(&run(&server, dir.path(), &args), 0);

@@ -179,7 +179,7 @@ async fn enable(args: &Enable, context: &Context) -> anyhow::Result<Exit> {
     let wanted = if args.watch { Mode::Watch } else { Mode::On };
     let before = mode(context).await?;
     let (mut now, mut secret) = (before.clone(), None);
-    // Access control is enforced only after clients have the rights that they need.
+    // Access control is enforced only after clients have the permissions that they need.
     if !before.bootstrapped {
         now.mode = if before.mode == Mode::Off { Mode::Watch } else { before.mode };
         secret = Some(first_token(before.mode, context).await?.id);
@@ -220,7 +220,7 @@ async fn first_token(now: Mode, context: &Context) -> anyhow::Result<Bootstrappe
     Ok(context.client.json(&ApiRequest::put(path)).await?)
 }
 
-/// Sets the rights of clients without a token.
+/// Sets the permissions of clients without a token.
 async fn give_anonymous(anonymous: Anonymous, client: &Client) -> anyhow::Result<()> {
     let mut links = Vec::new();
     if anonymous == Anonymous::Discovery {

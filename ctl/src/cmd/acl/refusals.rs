@@ -1,4 +1,4 @@
-//! `konsulctl acl refusals`: lists the rights that clients lacked, or prints rules that would grant them.
+//! `konsulctl acl refusals`: lists the permissions that clients lacked, or prints rules that would grant them.
 
 use crate::{
     acl::ANONYMOUS,
@@ -103,7 +103,7 @@ fn client(refusal: &Refusal) -> String {
     if refusal.from.is_empty() { token.to_owned() } else { format!("{token} at {}", refusal.from) }
 }
 
-/// Returns the rules that each client lacks. A rule covers the folder of a key, because programs create new keys.
+/// Returns the rules that each client lacks. A rule covers the prefix of a key, because applications create new keys.
 fn policies(refusals: &[Refusal]) -> BTreeMap<String, String> {
     let mut rules: BTreeMap<String, BTreeMap<(String, String), BTreeSet<&str>>> = BTreeMap::new();
     // A refusal without a resource was caused by an unknown token, and no rule would help.

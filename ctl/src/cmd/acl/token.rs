@@ -76,7 +76,7 @@ pub(super) async fn run(tokens: Tokens, context: &Context) -> anyhow::Result<Exi
     }
 }
 
-/// Returns the name and the rules of the policy that a known program needs.
+/// Returns the name and the rules of the policy that a known application needs.
 fn known(client: &str) -> anyhow::Result<(String, String)> {
     let (program, name) = client.split_once(':').unwrap_or((client, ""));
     let is_valid = name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
@@ -135,7 +135,7 @@ async fn create(args: &Create, context: &Context) -> anyhow::Result<Exit> {
     Ok(Exit::Done)
 }
 
-/// Returns a table of tokens with their rights.
+/// Returns a table of tokens with their permissions.
 pub(super) fn table(tokens: &[Token]) -> String {
     let row = |token: &Token| {
         let policies = token.policies.iter().chain(&token.roles).map(|link| link.name.clone());

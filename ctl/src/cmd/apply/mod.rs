@@ -1,4 +1,4 @@
-//! `konsulctl diff` and `konsulctl apply`: the configuration of the cluster lies in a folder.
+//! `konsulctl diff` and `konsulctl apply`: the configuration of the cluster lies in a directory.
 
 mod show;
 
@@ -175,7 +175,7 @@ pub(crate) async fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit
     Ok(Exit::Done)
 }
 
-/// Compares the folder with the cluster, asks about differences that were not shown before, and writes them. Returns `false` if another client changed
+/// Compares the directory with the cluster, asks about differences that were not shown before, and writes them. Returns `false` if another client changed
 /// something meanwhile.
 async fn attempt(
     apply: &Apply,

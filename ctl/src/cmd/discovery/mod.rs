@@ -34,7 +34,7 @@ pub(crate) struct Watched {
 }
 
 impl Watched {
-    /// Prints what `show` makes of the answers: once, or again after each change.
+    /// Prints what `show` makes of the responses: once, or again after each change.
     async fn show(
         self,
         paths: Vec<Path>,

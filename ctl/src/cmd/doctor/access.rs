@@ -31,7 +31,7 @@ pub(super) async fn look(settings: &Settings, is_agent: bool, context: &Context)
     if now.mode == Mode::On || is_agent {
         return Some(ok(CHECK, now.mode.word()));
     }
-    // Without the right to read refusals, the finding shows at least the mode.
+    // Without the permission to read refusals, the finding shows at least the mode.
     let refusals: Vec<Refusal> = context.client.get("/v1/acl/refusals").await.unwrap_or_default();
     Some(if refusals.is_empty() {
         ok(CHECK, "watched: the servers that answer would have refused no request")

@@ -1,4 +1,4 @@
-//! Asks which kind of node answers, and whether a host without a server reaches one.
+//! Detects which kind of node answers, and whether an agent reaches a server.
 
 use super::finding::{Finding, ok, problem, warning};
 use crate::{client::ClientError, cluster::health, context::Context};

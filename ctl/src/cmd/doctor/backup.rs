@@ -1,4 +1,4 @@
-//! Checks the backups of this host: the settings that systemd reads, and the period of which every moment can be restored.
+//! Checks the backups of this host: the settings that systemd reads, and the period in which every point in time can be restored.
 
 use super::finding::{AS_ROOT, Finding, ok, problem, unknown, warning};
 use crate::{
@@ -25,18 +25,18 @@ use konsul_api::{
 use std::time::Duration;
 
 const CHECK: &str = "backups";
-/// If the log ends earlier than this although the cluster has written since, the service does not keep it.
+/// If the log ends earlier than this although the cluster has written since, the service does not archive it.
 const LATE_MS: u64 = 10 * 60 * 1000;
 /// Requests to a bucket are repeated for minutes.
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
-/// The services get directories of their own in these places, which end with them.
+/// The services get directories of their own in these paths, which end with them.
 const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
 const RESTART: &str = "run: sudo systemctl restart konsul-archive";
 const RUNBOOK: &str = "see the runbook backup-restore.md";
 
-/// The advice if the service does not keep the log although the disk has room.
+/// The advice if the service does not archive the log although the disk has space.
 const STOPPED: &str = "run: systemctl start konsul-archive; for the reason, see: journalctl --unit konsul-archive";
-/// The advice if the disk has no room for more log.
+/// The advice if the disk has no space for more log.
 const FULL: &str =
     "the disk of the backups is nearly full: free space there, or set KONSUL_ARCHIVE_KEEP in /etc/konsul/backup.conf";
 
@@ -44,7 +44,7 @@ fn destination(conf: &BackupConf) -> Location {
     Location::configured(conf).unwrap_or_else(|| Location::Path(DEFAULT_PLACE.into()))
 }
 
-/// Reports the period of which every moment can be restored from the destination of this host. Returns `None` if there is no directory, or no
+/// Reports the period in which every point in time can be restored from the destination of this host. Returns `None` if there is no directory, or no
 /// cluster yet.
 pub(super) async fn moments(conf: &BackupConf, context: &Context) -> Option<Finding> {
     let destination = destination(conf);
@@ -105,7 +105,7 @@ fn of_reports(conf: &BackupConf, told: &BackupStatus, node: &str) -> Option<Find
     ))
 }
 
-/// Judges the period on the leader, or on a follower. `remedy` is the advice if the leader does not keep the log.
+/// Judges the period on the leader, or on a follower. `remedy` is the advice if the leader does not archive the log.
 fn judged(span: Option<Span>, status: &ClusterStatus, now_ms: u64, remedy: &str) -> Finding {
     let leader = status.leader.as_ref().filter(|leader| leader.id != status.node.id);
     match (span, leader) {

@@ -23,7 +23,7 @@ use std::{
 };
 use x509_parser::pem::Pem;
 
-/// A larger difference is a wrong clock: the header has whole seconds, and the answer takes time.
+/// A larger difference is a wrong clock: the header has whole seconds, and the response takes time.
 const SKEW: Duration = Duration::from_secs(3);
 const SKEW_MUCH: Duration = Duration::from_secs(60);
 const START_OR_UPGRADE: &str = "start these servers, or upgrade them if they run an older version";
@@ -265,7 +265,7 @@ fn not_alive(status: &ClusterStatus) -> String {
     if problems.is_empty() { String::new() } else { format!(" ({})", problems.join("; ")) }
 }
 
-/// `installed`: the version of the program on the host of the answering node, if it is this host.
+/// `installed`: the version of the binary on the host of the answering node, if it is this host.
 fn versions(status: &ClusterStatus, others: &[UpgradeMember], installed: Option<String>) -> Finding {
     const CHECK: &str = "versions";
     let own = &status.node;
@@ -324,7 +324,7 @@ fn clocks(told: &NodeReport, others: &[UpgradeMember]) -> Finding {
     }
 }
 
-/// Checks the certificate from the cluster's own authority. The node renews it when a third of its lifetime is left.
+/// Checks the certificate from the cluster's own CA. The node renews it when a third of its lifetime is left.
 fn own_certificate(status: &ClusterStatus, life: Duration) -> Option<Finding> {
     const CHECK: &str = "certificate";
     let certificate = status.node.certificate.as_ref()?;

@@ -1,4 +1,4 @@
-//! Asks the cluster what fails now. The node judges it, for all who ask: see `GET /v1/cluster/problems`.
+//! Fetches the current problems of the cluster. The node evaluates them for all clients: see `GET /v1/cluster/problems`.
 
 use super::finding::{AS_ROOT, Finding, Verdict, ok, unknown, warning};
 use crate::{context::Context, output::with_age, path::Path};
@@ -18,7 +18,7 @@ pub(super) async fn ask(context: &Context) -> Option<Problems> {
     context.client.get(path).await.ok().filter(|answer: &Problems| !answer.headline.is_empty())
 }
 
-/// Returns whether the answer is from the time without a leader. An agent may have kept an older one.
+/// Returns whether the response is from the time without a leader. An agent may have cached an older one.
 pub(super) fn knows_it(answer: &Problems) -> bool {
     answer
         .problems
@@ -88,7 +88,7 @@ mod tests {
     use crate::notification::text_about;
     use serde::Deserialize;
 
-    /// The time at which the answers in the file were written.
+    /// The time at which the responses in the file were written.
     const NOW_MS: u64 = 1_800_000_000_000;
 
     /// A situation, and what the daemon answers in it.

@@ -104,7 +104,7 @@ pub(crate) async fn run(doctor: &Doctor, context: &Context) -> anyhow::Result<Ex
     })
 }
 
-/// Prints the answer in one sentence, a table of all findings, then the remedies, the worst problem first.
+/// Prints the verdict in one sentence, a table of all findings, then the remedies, the worst problem first.
 fn in_words(report: &Report) -> String {
     let row = |f: &Finding| output::row(&[&f.check, &f.verdict.as_str(), &f.found.replace('\n', "; ")]);
     let table = output::table(&["CHECK", "VERDICT", "FOUND"], report.findings.iter().map(row));

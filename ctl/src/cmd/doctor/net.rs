@@ -141,7 +141,7 @@ pub(super) async fn names(settings: &Settings, members: Vec<String>) -> Finding 
     }
 }
 
-/// Checks whether programs on this host find services by name.
+/// Checks whether applications on this host find services by name.
 pub(super) async fn services(settings: &Settings) -> Finding {
     const CHECK: &str = "dns";
     let name = format!("{MEMBERS}.service.{}", settings.domain());

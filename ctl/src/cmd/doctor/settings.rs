@@ -1,4 +1,4 @@
-//! The daemon's configuration. The doctor reads it from the daemon's program, because only that program knows the keys.
+//! The daemon's configuration. The doctor reads it from the daemon's binary, because only that binary knows the keys.
 
 use super::finding::{Finding, ok, problem};
 use crate::{backup::archive::daemon::Konsuld, server::ADMIN_SOCKET};
@@ -138,7 +138,7 @@ impl Settings {
         advertised.into_iter().chain(seeds).chain(peers).collect()
     }
 
-    /// Returns the lifetime of certificates from the cluster's own authority. The text has the form `259200000ms`.
+    /// Returns the lifetime of certificates from the cluster's own CA. The text has the form `259200000ms`.
     pub(super) fn certificate_life(&self) -> Duration {
         let ms = self.text("cluster", "certificate_life").and_then(|text| text.strip_suffix("ms")?.parse().ok());
         ms.map_or(Duration::ZERO, Duration::from_millis)

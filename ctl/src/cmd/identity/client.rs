@@ -1,4 +1,4 @@
-//! `konsulctl client`: programs that receive signed tokens of a tenant.
+//! `konsulctl client`: applications that receive signed tokens of a tenant.
 
 use crate::{
     client::ApiRequest,

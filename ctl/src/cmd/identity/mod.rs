@@ -1,4 +1,4 @@
-//! `konsulctl tenant` and `konsulctl client`: issuers of signed tokens, and the programs that receive them.
+//! `konsulctl tenant` and `konsulctl client`: issuers of signed tokens, and the applications that receive them.
 
 pub(crate) mod client;
 pub(crate) mod tenant;

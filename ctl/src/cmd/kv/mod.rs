@@ -366,7 +366,7 @@ async fn entry(context: &Context, path: Path) -> anyhow::Result<Option<KvEntry>>
     Ok(context.client.list(path).await?.pop())
 }
 
-/// Returns the answer, or `None` if nothing was found. With `partial`, it may omit entries that the client's token may not read.
+/// Returns the response, or `None` if nothing was found. With `partial`, it may omit entries that the client's token may not read.
 async fn found<'a>(context: &'a Context, path: &Path, partial: bool) -> anyhow::Result<Option<Answer<'a>>> {
     let answer = context.client.ask_or(&ApiRequest::get(path.clone()), StatusCode::NOT_FOUND).await?;
     let answer = if partial { answer } else { answer.whole()? };

@@ -33,7 +33,7 @@ use std::{collections::HashSet, time::Duration};
 const AUDIT_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The parts of one large deletion follow each other within this time.
 const PARTS_APART_MAX: Duration = Duration::from_secs(60);
-/// Changes in one answer of the server.
+/// Changes in one response of the server.
 const PAGE: &str = "1000";
 
 /// `konsulctl kv undo`.
@@ -192,7 +192,7 @@ async fn has_earlier_part(undone: &KeyChange, prefix: &Key, context: &Context) -
     earlier.writer == undone.writer && apart_ms.is_some_and(|apart_ms| apart_ms < millis(PARTS_APART_MAX))
 }
 
-/// Returns the changes under a prefix before this index and key, newest first. After the last one, the answer is empty.
+/// Returns the changes under a prefix before this index and key, newest first. After the last one, the response is empty.
 async fn page(
     prefix: &Key,
     before: Option<(u64, &[u8])>,
@@ -209,7 +209,7 @@ async fn page(
 
 /// Returns a key of the last deletion whose keys do not exist again. So a deletion with several parts is undone by repeating the command.
 async fn last_deletion(prefix: &Key, context: &Context) -> anyhow::Result<Option<KeyChange>> {
-    // If the history had no room, it lacks the keys that were put back.
+    // If the history had no space, it lacks the keys that were restored.
     let existing: Vec<String> = context.client.list(Path::kv(prefix).flag("keys", true)).await?;
     let existing: HashSet<String> = existing.into_iter().collect();
     let mut changes = page(prefix, None, false, context).await?;

@@ -22,7 +22,7 @@ pub(super) enum Kind {
     DeleteTree,
 }
 
-/// The answer to a change.
+/// The response to a change.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sent {
     /// Whether the change was made. A condition may not have held.
@@ -32,7 +32,7 @@ pub(super) struct Sent {
 }
 
 /// Sends a change of a key or a tree. If it would end values for good, a user at a terminal is asked first, and in
-/// a script a note says so. `what` names the change in the question.
+/// a script a note says so. `what` names the change in the prompt.
 pub(super) async fn send(
     kind: Kind,
     key: &Key,

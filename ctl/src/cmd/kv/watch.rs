@@ -56,7 +56,7 @@ enum Event {
     Deleted,
 }
 
-/// A line of `--json`. Members are `null` if the key no longer exists.
+/// A line of `--json`. Fields are `null` if the key no longer exists.
 #[derive(Debug, Serialize)]
 struct Line<'a> {
     event: Event,
@@ -106,7 +106,7 @@ async fn look(watch: &Watch, context: &Context, after: u64) -> anyhow::Result<(V
         (Some(key), _) => Path::kv(key),
         (None, prefix) => Path::kv(prefix.as_ref().map_or(&b""[..], AsRef::as_ref)).flag("recurse", true),
     };
-    // If the token loses a right during the watch, the missing keys would look deleted.
+    // If the token loses a permission during the watch, the missing keys would look deleted.
     let (body, index) = feed::ask(&watch.consistency.of(path), after, WAIT, !watch.partial, context).await?;
     Ok((decoded(&body)?, index))
 }

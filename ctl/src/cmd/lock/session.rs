@@ -67,7 +67,7 @@ impl<'c> Session<'c> {
         let (sent, created) = loop {
             let sent = Instant::now();
             let request = ApiRequest::put("/v1/session/create").json(&wanted)?;
-            // If the answer is lost, the session that was created expires by itself.
+            // If the response is lost, the session that was created expires by itself.
             match context.client.json::<SessionCreated>(&request).await.context("create a session") {
                 Ok(created) => break (sent, created),
                 Err(error) if is_election(&error, begun) => sleep(PAUSE).await,
@@ -179,7 +179,7 @@ impl<'c> Session<'c> {
         Ok(())
     }
 
-    /// Tries to lock a key. Uses a transaction, because its answer contains the lock index of exactly this lock.
+    /// Tries to lock a key. Uses a transaction, because its response contains the lock index of exactly this lock.
     async fn try_one(&self, key: &str) -> anyhow::Result<AttemptResult> {
         self.refuse_data(key).await?;
         let op = KvOp {

@@ -1,4 +1,4 @@
-//! `konsulctl recover apply`: carries out a plan on the host of its survivor.
+//! `konsulctl recover apply`: runs a plan on the host of its survivor.
 
 use super::{
     node::{Node, saved},

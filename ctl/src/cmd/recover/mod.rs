@@ -1,6 +1,6 @@
 //! `konsulctl recover`: continuing with one node when a majority of the voters is lost for good.
 //!
-//! The daemon's program reads the remaining data of each node. A pure rule decides which node continues.
+//! The daemon's binary reads the remaining data of each node. A pure rule decides which node continues.
 
 mod apply;
 mod node;

@@ -1,4 +1,4 @@
-//! The data of the node on this host, which the daemon's program reads.
+//! The data of the node on this host, which the daemon's binary reads.
 
 use crate::{
     backup::archive::daemon::answer, cmd::konsuld::KonsuldArgs, exit::is_unmet, file::text_file, precondition,
@@ -27,7 +27,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Checks the rights of this user before the node is stopped.
+    /// Checks the permissions of this user before the node is stopped.
     pub(super) fn check_readable(&self) -> anyhow::Result<()> {
         let config = self.config.as_deref().unwrap_or_else(|| Path::new(CONFIG));
         precondition::readable(config, "use another file with --config")
@@ -52,7 +52,7 @@ impl Node {
         self.with_input(&["survey"], &serde_json::to_vec(members)?)
     }
 
-    /// Reads data directories, and saved answers of `recover inspect`.
+    /// Reads data directories, and saved responses of `recover inspect`.
     pub(super) fn read_all(&self, sources: &[PathBuf]) -> anyhow::Result<Vec<StoppedNode>> {
         sources
             .iter()
@@ -84,7 +84,7 @@ impl Node {
     }
 }
 
-/// Reads a saved answer of `konsulctl recover COMMAND --json`.
+/// Reads a saved response of `konsulctl recover COMMAND --json`.
 pub(super) fn saved<T: DeserializeOwned>(file: &Path, command: &str) -> anyhow::Result<T> {
     let text = text_file(file).with_context(|| format!("read {}", file.display()))?;
     serde_json::from_str(&text)

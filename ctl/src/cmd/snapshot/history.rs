@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The moment to look at.
+/// The point in time to look at.
 #[derive(Debug, Clone, clap::Args)]
 #[group(id = "moment", required = true, multiple = false)]
 struct At {
@@ -87,7 +87,7 @@ pub(crate) struct Diff {
 /// Maps each key to its value in base64 and its flags.
 type Keys = BTreeMap<Vec<u8>, (String, u64)>;
 
-/// The keys of an earlier moment.
+/// The keys of an earlier point in time.
 struct Then {
     keys: Keys,
     /// The keys that existed only while a session held them.
@@ -117,7 +117,7 @@ fn shown(key: &[u8]) -> String {
 }
 
 impl Past {
-    /// Returns the keys with this prefix at a moment.
+    /// Returns the keys with this prefix at a point in time.
     async fn keys(&self, at: &At, prefix: &str, context: &Context) -> anyhow::Result<Then> {
         let moment = Moment {
             to_time: at.at,

@@ -88,7 +88,7 @@ impl BoundsArgs {
     }
 }
 
-/// Which moment.
+/// The point in time to restore.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct MomentArgs {
     /// The state at this time, from an archive and the log after it: "2026-12-20 14:02", "14:02", "10m ago"

@@ -1,4 +1,4 @@
-//! Judges `backup.conf` as a whole: its lines, and the command lines that the units make of its values.
+//! Validates `backup.conf` as a whole: its lines, and the command lines that the units make of its values.
 
 use super::Snapshot;
 use crate::{

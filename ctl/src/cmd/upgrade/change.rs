@@ -48,7 +48,7 @@ pub(super) enum Change {
     Commands { upgrade: String, rollback: String },
 }
 
-/// The program that a node gets.
+/// The binary that a node gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Program {
     New,
@@ -88,12 +88,12 @@ impl Change {
         })
     }
 
-    /// Installs a program on a node and starts it, or returns an error that describes the problem.
+    /// Installs a binary on a node and starts it, or returns an error that describes the problem.
     pub(super) async fn put(&self, program: Program, node: &Node, nodes: &Nodes, output: Output) -> anyhow::Result<()> {
         let mut command = match self {
             Self::Packages { new, old } => {
                 let hosts = nodes.hosts.as_ref().context("packages are installed over ssh")?;
-                // For a rollback, the service is always restarted: the package restarts only an active service, and the new program may
+                // For a rollback, the service is always restarted: the package restarts only an active service, and the new binary may
                 // have ended.
                 let (file, restart) = if program == Program::New { (new, "keep") } else { (old, "restart") };
                 let mut command = hosts.command(&node.host, &["sh", "-c", INSTALL, "sh", name(file)?, restart]);

@@ -30,7 +30,7 @@ pub(super) async fn members(nodes: &Nodes) -> anyhow::Result<Vec<Member>> {
     answer.json().with_context(|| format!("the members are not known: {}", answer.text()))
 }
 
-/// Checks that each node can be reached, and that its program is known.
+/// Checks that each node can be reached, and that its binary is known.
 pub(super) async fn reachable(all: &[&Node], change: &Change, nodes: &Nodes) -> anyhow::Result<()> {
     match (change, &nodes.hosts) {
         (Change::Packages { new, old }, Some(hosts)) => {
@@ -65,7 +65,7 @@ async fn has_package(node: &Node, new: &str, old: &str, hosts: &Hosts) -> anyhow
     )))
 }
 
-/// Checks that every node has its own address, because otherwise the answer of another node would look like its own.
+/// Checks that every node has its own address, because otherwise the response of another node would look like its own.
 fn has_own_address(all: &[&Node]) -> anyhow::Result<()> {
     let mut by_address: BTreeMap<&str, usize> = BTreeMap::new();
     for node in all {

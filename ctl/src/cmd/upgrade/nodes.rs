@@ -11,9 +11,9 @@ use std::process::{Command, Output, Stdio};
 /// Timeouts of queries about the whole cluster, and about one node.
 const OF_CLUSTER: &str = "30s";
 const OF_NODE: &str = "10s";
-/// This path refers to the inode of the running program, because an upgrade may replace the file meanwhile.
+/// This path refers to the inode of the running binary, because an upgrade may replace the file meanwhile.
 const MYSELF: &str = "/proc/self/exe";
-/// Parts of the answers of programs that are too old to compare states.
+/// Parts of the responses of binaries that are too old to compare states.
 const CANNOT_COMPARE: [&str; 2] = ["states can be compared from version", " 404 Not Found to POST /v1/cluster/compare"];
 
 /// A node and its host.
@@ -68,7 +68,7 @@ impl Answer {
         if self.is_yes() { serde_json::from_slice(&self.0.stdout).ok() } else { None }
     }
 
-    /// Returns whether the states are the same, or a program is too old to compare them.
+    /// Returns whether the states are the same, or a binary is too old to compare them.
     pub(super) fn is_same_state(&self) -> bool {
         let text = self.text();
         self.is_yes() || CANNOT_COMPARE.iter().any(|words| text.contains(words))

@@ -12,7 +12,7 @@ const FIRST: u64 = 4;
 pub(super) struct NodeUpgrade {
     #[serde(flatten)]
     pub(super) node: Node,
-    /// Time for which the node must stay healthy with its new program.
+    /// Time for which the node must stay healthy with its new binary.
     pub(super) soak_s: u64,
     /// Whether an earlier run has already upgraded it.
     pub(super) done: bool,

@@ -62,7 +62,7 @@ impl ProgressFile {
         self.done.iter().any(|done| done == node)
     }
 
-    /// Returns whether at least one node runs the new program.
+    /// Returns whether at least one node runs the new binary.
     pub(super) fn has_done(&self) -> bool {
         !self.done.is_empty()
     }
@@ -75,7 +75,7 @@ impl ProgressFile {
         })
     }
 
-    /// Records that the node runs the new program. The record is kept in memory even if writing the file fails.
+    /// Records that the node runs the new binary. The record is kept in memory even if writing the file fails.
     pub(super) fn add(&mut self, node: &str) -> anyhow::Result<()> {
         self.done.push(node.to_owned());
         self.write()

@@ -1,4 +1,4 @@
-//! `konsulctl upgrade run`: installs a new program on one node after the other, and the old one again where the new one fails.
+//! `konsulctl upgrade run`: installs a new binary on one node after the other, and the old one again where the new one fails.
 
 use super::{
     agents::Agents,
@@ -128,7 +128,7 @@ impl<'a> Upgrade<'a> {
         Ok(Self { change, nodes, progress, turns, gate: run.gate, context })
     }
 
-    /// Upgrades every node that does not run the new program yet.
+    /// Upgrades every node that does not run the new binary yet.
     async fn all(&mut self) -> anyhow::Result<Exit> {
         self.progress.begin()?;
         for turn in self.turns.clone().iter().filter(|turn| !turn.done) {
@@ -257,7 +257,7 @@ impl<'a> Upgrade<'a> {
         anyhow::Error::msg(text)
     }
 
-    /// Installs a program on the node, and checks that the node stays healthy for the time `soak`.
+    /// Installs a binary on the node, and checks that the node stays healthy for the time `soak`.
     async fn put(&self, program: Program, node: &Node, soak: Duration) -> anyhow::Result<()> {
         self.change.put(program, node, &self.nodes, self.context.output).await?;
         let busy = self.context.output.busy(format!("{}: waiting until it is healthy", node.name));
@@ -269,7 +269,7 @@ impl<'a> Upgrade<'a> {
         let end = Instant::now() + soak;
         while Instant::now() < end {
             sleep(2 * LOOK).await;
-            // A single missed answer does not make the node unhealthy.
+            // A single missed response does not make the node unhealthy.
             if !self.is_healthy_within(MISSED, node).await? {
                 anyhow::bail!("it was healthy, but no longer is: {}", self.complaint(node).await?);
             }

@@ -110,7 +110,7 @@ struct Runs {
     command: Vec<OsString>,
 }
 
-/// Converts an answer to the input of the command.
+/// Converts a response to the input of the command.
 type Form = fn(Body) -> anyhow::Result<Vec<u8>>;
 
 impl What {
@@ -128,7 +128,7 @@ impl What {
     }
 }
 
-/// Returns the answer unchanged.
+/// Returns the response unchanged.
 fn list(body: Body) -> anyhow::Result<Vec<u8>> {
     Ok(body.unwrap_or_else(|| b"[]".to_vec()))
 }
