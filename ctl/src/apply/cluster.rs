@@ -1,4 +1,4 @@
-//! Reads what the cluster has, and makes the steps of a plan.
+//! Reads the keys of the cluster, and applies the steps of a plan.
 
 use super::{
     directory::{Folder, LeftOut},
@@ -21,12 +21,12 @@ use konsul_api::{
 };
 use std::collections::HashMap;
 
-/// Maximum number of rights in one question.
+/// Maximum number of permissions in one request.
 const QUESTIONS_MAX: usize = 512;
 /// Maximum number of differences of which the authors are shown.
 const AUTHORS_MAX: usize = 100;
 
-/// Reads the keys that the folder is about. Fails if the client may not read one that has a file. Other keys that it may not read, such as
+/// Reads the keys that the directory covers. Fails if the client may not read one that has a file. Other keys that it may not read, such as
 /// secrets, are in no plan, so they are never changed.
 pub(crate) async fn read(folder: &Folder, context: &Context) -> anyhow::Result<Entries> {
     let mut entries = Entries::new();
@@ -45,7 +45,7 @@ pub(crate) async fn read(folder: &Folder, context: &Context) -> anyhow::Result<E
 /// Returns the files that count as differences, but are not written. `entries`: the result of [`read`].
 pub(crate) async fn left_out(folder: &Folder, entries: &Entries, context: &Context) -> anyhow::Result<Vec<LeftOut>> {
     let mut outside = Entries::new();
-    // A folder of 0.3.0 has no manifest, and its stray files may be the only ones of their prefix.
+    // A directory of 0.3.0 has no manifest, and its stray files may be the only ones of their prefix.
     for key in folder.literal_names.keys().filter(|key| !folder.has_manifest && folder.scope.owner(key).is_none()) {
         let listed: Result<Vec<KvEntry>, ClientError> = context.client.list(Path::kv(key).flag("recurse", true)).await;
         match listed {
@@ -70,9 +70,9 @@ pub(crate) async fn changes(steps: &[Step], context: &Context) -> anyhow::Result
     Ok(try_join_all(newest).await?.into_iter().flatten().collect())
 }
 
-/// Fails if the client lacks a right for one of these steps, before the first of them is made.
+/// Fails if the client lacks a permission for one of these steps, before the first of them is applied.
 pub(crate) async fn check_rights(steps: &[Step], context: &Context) -> anyhow::Result<()> {
-    // Otherwise, the server refuses nothing for want of a right.
+    // Otherwise, the server refuses nothing for lack of a permission.
     if context.client.get::<ModeAnswer>("/v1/acl/mode").await?.mode != Mode::On {
         return Ok(());
     }
@@ -88,7 +88,7 @@ fn right(resource: &str, access: &str, name: &[u8]) -> Authorization {
     Authorization { resource: resource.to_owned(), access: access.to_owned(), segment, allow: false }
 }
 
-/// Fails if the client lacks one of these rights.
+/// Fails if the client lacks one of these permissions.
 async fn require(rights: &[Authorization], context: &Context) -> anyhow::Result<()> {
     for questions in rights.chunks(QUESTIONS_MAX) {
         let request = ApiRequest::post("/v1/internal/acl/authorize").json(&questions)?;
@@ -101,7 +101,7 @@ async fn require(rights: &[Authorization], context: &Context) -> anyhow::Result<
     Ok(())
 }
 
-/// Makes all steps, and counts them. Returns `false` if something was changed since it was read. The steps before it are made then.
+/// Applies all steps, and counts them. Returns `false` if something was changed since it was read. The steps before it are applied then.
 pub(crate) async fn write(steps: Vec<Step>, made: &mut usize, context: &Context) -> anyhow::Result<bool> {
     let mut puts = Vec::new();
     let mut deletions = Vec::new();

@@ -1,4 +1,4 @@
-//! The folder of `konsulctl diff` and `apply`: its files stand for keys, policies and roles.
+//! The directory of `konsulctl diff` and `apply`: its files stand for keys, policies and roles.
 //!
 //! `kv/app/color` is the key `app/color`. Keys that cannot be the name of a file, or have flags, are lines in `kv/more.ndjson`.
 
@@ -17,7 +17,7 @@ use std::{
 pub(crate) const MORE: &str = "more.ndjson";
 /// The highest possible value of `http.value_bytes_max`. A larger file is refused before it is read.
 const FILE_BYTES_MAX: u64 = 64 << 20;
-/// Maximum number of folders that are named as compared.
+/// Maximum number of prefixes that are named as compared.
 const NAMED_MAX: usize = 5;
 /// Names and endings of files that editors, Git and operating systems leave behind, or that describe a repository. In lower case.
 const STRAY_NAMES: [&str; 7] =
@@ -31,7 +31,7 @@ pub(crate) struct Value {
     pub(crate) flags: u64,
 }
 
-/// The kind of the rights, `policy` or `role`, and their name. Policies come first.
+/// The kind of an ACL object, `policy` or `role`, and its name. Policies come first.
 pub(crate) type Subject = (&'static str, String);
 
 /// The file of a policy or a role.
@@ -48,7 +48,7 @@ pub(crate) struct LeftOut {
     pub(crate) why: &'static str,
 }
 
-/// The content of a folder.
+/// The content of a directory.
 #[derive(Debug, Default)]
 pub(crate) struct Folder {
     /// The prefixes in its manifest. Without one, the topmost directories that contain a key.
@@ -58,9 +58,9 @@ pub(crate) struct Folder {
     /// Files that stand for nothing.
     pub(crate) strays: Vec<PathBuf>,
     pub(crate) left_out: Vec<LeftOut>,
-    /// The keys and folders of keys for which stray files and links could stand.
+    /// The keys and prefixes for which stray files and links could stand.
     pub(crate) skipped_keys: HashSet<Vec<u8>>,
-    /// The stray files and folders that are keys with `--literal`, as they were in 0.3.0, by key.
+    /// The stray files and directories that are keys with `--literal`, as they were in 0.3.0, by key.
     pub(crate) literal_names: BTreeMap<Vec<u8>, PathBuf>,
     /// The values with `--literal`, for the files whose text was converted. A key with such a value does not differ.
     pub(crate) literal_values: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -68,7 +68,7 @@ pub(crate) struct Folder {
     pub(crate) has_manifest: bool,
 }
 
-/// A regular file or a folder.
+/// A regular file or a directory.
 struct Found {
     path: PathBuf,
     name: String,
@@ -128,7 +128,7 @@ impl Folder {
         parts.join(", ")
     }
 
-    /// Whether the manifest ignores this key, or a skipped file or folder could stand for it.
+    /// Whether the manifest ignores this key, or a skipped file or directory could stand for it.
     pub(crate) fn skips(&self, key: &[u8]) -> bool {
         let mut ends = (0..=key.len()).filter(|at| key.get(*at).is_none_or(|byte| *byte == b'/'));
         self.scope.ignores(key)
@@ -153,7 +153,7 @@ impl Folder {
         differs.then_some(LeftOut { path, why: "its key has another value, but only --literal writes such a file" })
     }
 
-    /// Reads the files below `dir`, whose keys begin with `prefix`. Returns the prefixes of the folders with a key in them.
+    /// Reads the files below `dir`, whose keys begin with `prefix`. Returns the prefixes of the directories with a key in them.
     fn read_keys(&mut self, dir: &Path, prefix: &str) -> anyhow::Result<Vec<String>> {
         let entries = self.entries(dir, Some(prefix))?;
         let mut with_files = Vec::new();
@@ -187,7 +187,7 @@ impl Folder {
         if self.keys.contains_key(&key) {
             bail!("{}: the directory has the key {} twice", path.display(), String::from_utf8_lossy(&key));
         }
-        // Earlier versions wrote the holders of semaphores into the folder.
+        // Earlier versions wrote the holders of semaphores into the directory.
         if !self.scope.ignores(&key) && !is_for_locking(&key, value.flags) {
             self.keys.insert(key, value);
         }
@@ -210,7 +210,7 @@ impl Folder {
         Ok(())
     }
 
-    /// Returns the files and folders in `dir` that stand for something, in the order of their names. Nothing if it does not exist.
+    /// Returns the files and directories in `dir` that stand for something, in the order of their names. Nothing if it does not exist.
     /// `prefix`: the beginning of their keys, if they stand for keys.
     fn entries(&mut self, dir: &Path, prefix: Option<&str>) -> anyhow::Result<Vec<Found>> {
         let read = || -> io::Result<Vec<fs::DirEntry>> { fs::read_dir(dir)?.collect() };
@@ -266,7 +266,7 @@ fn check_top_names(dir: &Path, has_manifest: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether a file or folder with this name stands for nothing.
+/// Whether a file or directory with this name stands for nothing.
 pub(crate) fn is_stray(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let is_autosave = name.starts_with('#') && name.ends_with('#');
@@ -301,7 +301,7 @@ pub(crate) fn read_lines(path: &Path) -> anyhow::Result<Vec<(Vec<u8>, Value)>> {
             |error: serde_json::Error| anyhow!("it is not an entry of `kv export`, see column {}", error.column());
         let entry: Entry<'_> = serde_json::from_str(line).map_err(invalid)?;
         if entry.value.is_none() {
-            // `null` is an empty value, but a misspelt member must not empty the key.
+            // `null` is an empty value, but a misspelt field must not empty the key.
             let members: BTreeMap<String, serde_json::Value> = serde_json::from_str(line)?;
             ensure!(members.keys().any(|name| name.eq_ignore_ascii_case("value")), "the member value is missing");
         }

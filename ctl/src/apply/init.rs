@@ -1,4 +1,4 @@
-//! `konsulctl apply --init`: writes keys of the cluster into a folder.
+//! `konsulctl apply --init`: writes keys of the cluster into a directory.
 
 use super::{
     directory::{Folder, MORE, Value, is_stray, read_lines, value_of},
@@ -27,7 +27,7 @@ pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
     let manifest = manifest_with(dir, name, ignore)?;
     let scope = Scope::parse(&manifest, dir)?;
     let mut entries: Vec<KvEntry> = context.client.list(ApiPath::kv(&prefix).flag("recurse", true)).await?;
-    // A token with more rights would later prune the keys that this one cannot see.
+    // A token with more permissions would later prune the keys that this one cannot see.
     if context.client.was_shortened() {
         bail!("the token may not read all keys below {prefix}");
     }
@@ -51,7 +51,7 @@ pub(crate) async fn run(dir: &Path, prefix: &str, ignore: &[String], context: &C
     Ok(to_u64(keys.len()))
 }
 
-/// Refuses a pattern that matches no key. With a typing error in it, the secret that it was meant for would be written into the folder.
+/// Refuses a pattern that matches no key. With a typing error in it, the secret that it was meant for would be written into the directory.
 fn check_patterns(ignore: &[String], entries: &[KvEntry], dir: &Path) -> anyhow::Result<()> {
     for pattern in ignore {
         // The empty prefix contains every key.
@@ -70,7 +70,7 @@ fn prefix_of(name: &str) -> String {
     if name.is_empty() { String::new() } else { format!("{name}/") }
 }
 
-/// Returns the manifest of the folder with a further prefix. A folder without a manifest keeps the prefixes that its files imply.
+/// Returns the manifest of the directory with a further prefix. A directory without a manifest keeps the prefixes that its files imply.
 fn manifest_with(dir: &Path, name: &str, ignore: &[String]) -> anyhow::Result<String> {
     let mut prefixes = vec![prefix_of(name)];
     let before = read_manifest(dir)?;
@@ -80,8 +80,8 @@ fn manifest_with(dir: &Path, name: &str, ignore: &[String]) -> anyhow::Result<St
     extended(before.as_deref().unwrap_or(EMPTY_MANIFEST), &prefixes, ignore)
 }
 
-/// Writes the keys below `name` into a folder that has none of them yet. They appear there together, and before the manifest names their
-/// prefix, so that an interrupted command leaves no folder that owns keys which it lacks.
+/// Writes the keys below `name` into a directory that has none of them yet. They appear there together, and before the manifest names their
+/// prefix, so that an interrupted command leaves no directory that owns keys which it lacks.
 fn write(dir: &Path, name: &str, keys: &Keys, manifest: &str) -> anyhow::Result<()> {
     let root = dir.join("kv");
     let aside = dir.join(".apply-init");
@@ -112,7 +112,7 @@ fn write(dir: &Path, name: &str, keys: &Keys, manifest: &str) -> anyhow::Result<
     clear()
 }
 
-/// Writes the keys below `root`. `more`: the file with the lines that the folder has so far, which are kept.
+/// Writes the keys below `root`. `more`: the file with the lines that the directory has so far, which are kept.
 fn write_files(root: &Path, keys: &Keys, more: &Path) -> anyhow::Result<()> {
     let mut lines = Vec::new();
     let mut before = Keys::new();
@@ -131,7 +131,7 @@ fn write_files(root: &Path, keys: &Keys, more: &Path) -> anyhow::Result<()> {
             continue;
         }
         let below = [key.as_slice(), b"/"].concat();
-        // A file cannot have the name of a folder.
+        // A file cannot have the name of a directory.
         let is_folder = keys.range(below.clone()..).next().is_some_and(|(next, _)| next.starts_with(&below));
         let content = if value.flags == 0 && !is_folder { content_of(&value.bytes) } else { None };
         match path_of(key).zip(content).filter(|(name, _)| claim(&mut spellings, name)) {
@@ -151,7 +151,7 @@ fn write_file(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     written.with_context(|| format!("write {}", path.display()))
 }
 
-/// Records the spelling of a path and of its folders. Returns `false` if one of them differs only in case from an earlier one, because
+/// Records the spelling of a path and of its directories. Returns `false` if one of them differs only in case from an earlier one, because
 /// macOS and Windows would treat both as the same.
 fn claim<'p>(spellings: &mut HashMap<String, &'p str>, path: &'p str) -> bool {
     let mut parts = path.match_indices('/').map(|(at, _)| &path[..at]).chain([path]);

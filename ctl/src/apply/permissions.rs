@@ -1,4 +1,4 @@
-//! Compares the policies and roles of a folder with those of the cluster, and writes them.
+//! Compares the policies and roles of a directory with those of the cluster, and writes them.
 
 use super::{
     directory::{Folder, RightsFile},
@@ -10,7 +10,7 @@ use konsul_api::acl::{Link, Policy, Role};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-/// The members of a role, as the server spells them.
+/// The fields of a role, as the server spells them.
 const ROLE_MEMBERS: [&str; 9] = [
     "ID",
     "Name",
@@ -107,7 +107,7 @@ fn content(mut role: Role) -> Value {
     content
 }
 
-/// Parses a role for a server that cannot do so in advance. Unlike the server, this accepts only one spelling of each member.
+/// Parses a role for a server that cannot do so in advance. Unlike the server, this accepts only one spelling of each field.
 fn parsed_role(text: &str) -> Result<Role, String> {
     let wrong = |error: serde_json::Error| format!("not a role in JSON: {error}");
     let members: BTreeMap<String, Value> = serde_json::from_str(text).map_err(wrong)?;

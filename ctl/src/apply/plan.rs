@@ -1,10 +1,10 @@
-//! What has to change in the cluster so that it has what the folder has. A pure function.
+//! Plans the changes that make the cluster match the directory. A pure function.
 
 use super::directory::{Folder, Subject, Value, is_for_locking};
 use konsul_api::kv::{KvEntry, NOTIFICATIONS};
 use std::collections::{BTreeMap, HashMap};
 
-/// The keys of the cluster that a folder is about.
+/// The keys of the cluster that a directory is about.
 pub(crate) type Entries = BTreeMap<Vec<u8>, KvEntry>;
 
 /// A policy or a role of the cluster.
@@ -96,7 +96,7 @@ fn is_lock(entry: &KvEntry) -> bool {
     entry.session.is_some() || is_for_locking(entry.name(), entry.flags)
 }
 
-/// Whether programs coordinate through this key, so that it is not configuration. This includes a lock that is between two holders.
+/// Whether applications coordinate through this key, so that it is not configuration. This includes a lock that is between two holders.
 pub(crate) fn is_of_programs(entry: &KvEntry) -> bool {
     is_lock(entry) || entry.lock_index > 0 || entry.key == NOTIFICATIONS
 }

@@ -1,4 +1,4 @@
-//! The keys that a folder owns, and the file `konsul-apply.toml` that names them.
+//! The keys that a directory owns, and the file `konsul-apply.toml` that names them.
 
 use crate::{exit::usage, file};
 use anyhow::Context as _;
@@ -26,7 +26,7 @@ struct Manifest {
     ignore: Option<Spanned<Vec<String>>>,
 }
 
-/// The keys that a folder is responsible for.
+/// The keys that a directory is responsible for.
 #[derive(Debug, Default)]
 pub(crate) struct Scope {
     /// Sorted, and none begins with another one.
@@ -41,7 +41,7 @@ impl Scope {
         Self { prefixes, ignored: Vec::new() }
     }
 
-    /// Parses the manifest of the folder `dir`.
+    /// Parses the manifest of the directory `dir`.
     pub(crate) fn parse(text: &str, dir: &Path) -> anyhow::Result<Self> {
         let wrong = |why: String| usage(format!("{}: {why}", dir.join(MANIFEST).display()));
         let Manifest { prefixes, ignore } = toml::from_str(text).map_err(|error| wrong(error.to_string()))?;
@@ -83,7 +83,7 @@ impl Scope {
     }
 }
 
-/// Returns the text of the manifest of a folder, if it has one.
+/// Returns the text of the manifest of a directory, if it has one.
 pub(crate) fn read_manifest(dir: &Path) -> anyhow::Result<Option<String>> {
     let path = dir.join(MANIFEST);
     match file::text_file(&path) {

@@ -48,7 +48,7 @@ impl<'c> Validator<'c> {
         }
     }
 
-    /// Checks the longest key of a folder. A server would also refuse to read it, but without naming the file.
+    /// Checks the longest key of a directory. A server would also refuse to read it, but without naming the file.
     pub(crate) async fn check_names(&self, folder: &Folder) -> anyhow::Result<()> {
         self.check_key(folder.keys.keys().max_by_key(|key| key.len()).map(|key| (key, 0))).await
     }

@@ -1,4 +1,4 @@
-//! The verdicts of an import into a new cluster, which is not there yet to be asked what it refuses.
+//! Predicts the verdicts of an import into a cluster that does not exist yet.
 
 use super::{
     inventory::{Destination, Inventory, Settings},

@@ -20,7 +20,7 @@ pub(super) const TOKEN: Kind =
     Kind { word: "token", list: "/v1/acl/tokens", one: "/v1/acl/token", key: "AccessorID", columns: &[] };
 /// Stands for a secret that a cluster does not reveal.
 pub(super) const HIDDEN: &str = "<hidden>";
-/// The members by which a token has permissions.
+/// The fields by which a token has permissions.
 const GRANTS: [&str; 4] = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities"];
 
 /// The settings of a cluster that decide what a rule means.
@@ -194,7 +194,7 @@ async fn refuse_weak_token(source: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the complete objects of a kind, because a list omits their long members.
+/// Returns the complete objects of a kind, because a list omits their long fields.
 async fn each(kind: &Kind, source: &Client, cache: &mut ObjectCache) -> anyhow::Result<Vec<Value>> {
     let mut complete = Vec::new();
     for listed in kind.all(source).await? {

@@ -15,9 +15,9 @@ use konsul_api::time::parse_rfc3339;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-/// Members that describe the stored row, and the rules of a legacy token, which become a policy.
+/// Fields that describe the stored row, and the rules of a legacy token, which become a policy.
 const BOOKKEEPING: [&str; 7] = ["ID", "Hash", "CreateIndex", "ModifyIndex", "CreateTime", "Legacy", "Rules"];
-/// The members of a token that cannot be changed after its creation.
+/// The fields of a token that cannot be changed after its creation.
 const CREDENTIALS: [&str; 4] = ["AccessorID", "SecretID", "ExpirationTime", "AuthMethod"];
 /// The lists by which tokens and roles have permissions, with the fields of their elements.
 const GRANT_FIELDS: [(&str, &[&str]); 5] = [
@@ -42,12 +42,12 @@ pub(super) enum Noun {
 }
 
 impl Noun {
-    /// Returns whether this version knows the meaning of a member.
+    /// Returns whether this version knows the meaning of a field.
     pub(super) fn knows(self, member: &str) -> bool {
         [self.members(), &BOOKKEEPING, &CREDENTIALS].iter().any(|list| list.contains(&member))
     }
 
-    /// Returns the members that are copied.
+    /// Returns the fields that are copied.
     pub(super) fn members(self) -> &'static [&'static str] {
         match self {
             Self::Policy => &["Name", "Description", "Rules", "Datacenters"],
@@ -154,7 +154,7 @@ impl Planner<'_> {
         self.plan.items.push(Item { what, verdict });
     }
 
-    /// Adds an object that comes along, and names those of its members that this version does not know.
+    /// Adds an object that comes along, and names those of its fields that this version does not know.
     fn copy(&mut self, what: String, original: &Value, object: Object) {
         for (list, known) in GRANT_FIELDS {
             let mut unknown =

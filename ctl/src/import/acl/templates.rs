@@ -8,7 +8,7 @@ use crate::{
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// The member of tokens and roles.
+/// The field of tokens and roles.
 pub(super) const TEMPLATED: &str = "TemplatedPolicies";
 pub(super) const LINK_FIELDS: [&str; 4] = ["TemplateID", "TemplateName", "TemplateVariables", "Datacenters"];
 const BIND_TYPE: &str = "templated-policy";

@@ -1,7 +1,7 @@
 //! Reduces a copy from Konsul to Consul to what has changed since the switch.
 //!
 //! Consul has not served clients since then, so its objects are the originals. An update replaces a whole object there, so a changed one
-//! gets back the members that Konsul does not have.
+//! gets back the fields that Konsul does not have.
 
 use super::{
     dns,
@@ -124,7 +124,7 @@ impl WriteBack<'_> {
                         "Konsul lacks this templated policy; Consul keeps it",
                     )
                 }));
-                // The rules of a legacy token are not among the members that are compared.
+                // The rules of a legacy token are not among the fields that are compared.
                 let is_legacy = self.consul.legacy.contains_key(text(original, "AccessorID"));
                 if !original.is_null() && !is_legacy && is_same(object.noun, &object.body, original) {
                     verdict = Verdict::NotNeeded("it has not changed".to_owned());
@@ -158,7 +158,7 @@ impl WriteBack<'_> {
         is_same(Noun::Policy, self.policy_in_konsul(name)?, &template.policy).then_some(template)
     }
 
-    /// Adds the templates and the unknown members. Returns the templates whose policy was deleted, or not created by version 0.4.
+    /// Adds the templates and the unknown fields. Returns the templates whose policy was deleted, or not created by version 0.4.
     fn complete(&self, object: &mut Object, original: &Value) -> Vec<String> {
         for (member, value) in original.as_object().into_iter().flatten() {
             if !object.noun.knows(member) && member != TEMPLATED {

@@ -29,7 +29,7 @@ pub(super) struct Host {
     pub(super) checks: Vec<Value>,
 }
 
-/// Returns a complete answer, or an error if entries were omitted from it.
+/// Returns a complete response, or an error if entries were omitted from it.
 pub(super) async fn whole<T: DeserializeOwned>(path: Path, catalog: &Client) -> anyhow::Result<T> {
     Ok(catalog.ask(&ApiRequest::get(path)).await?.whole()?.json().await?)
 }

@@ -29,7 +29,7 @@ pub(super) struct Inventory {
 impl Inventory {
     pub(super) async fn read(source: &Client) -> anyhow::Result<Self> {
         let nodes = host::nodes(source).await?;
-        // Older versions of Consul do not report that an answer is incomplete, so the service that every cluster has must be in it.
+        // Older versions of Consul do not report that a response is incomplete, so the service that every cluster has must be in it.
         let services: Map<String, Value> = host::whole(Path::new("/v1/catalog/services"), source).await?;
         if nodes.is_empty() || !services.contains_key(SERVERS) {
             bail!("it does not list its own servers, so the token lacks permissions there; nothing was changed");

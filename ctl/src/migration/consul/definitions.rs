@@ -15,7 +15,7 @@ use crate::{
 use serde_json::{Value as Json, json};
 use std::path::Path;
 
-/// The members that Konsul accepts, without underscores, as it compares them.
+/// The fields that Konsul accepts, without underscores, as it compares them.
 const OF_SERVICE: &str = "id name tags address port meta taggedaddresses weights enabletagoverride token";
 const OF_CHECK: &str = "id checkid name notes status serviceid token http method header body disableredirects tcp \
                         tcpusetls udp grpc grpcusetls h2ping h2pingusetls tlsskipverify tlsservername args scriptargs \

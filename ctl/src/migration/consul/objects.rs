@@ -32,7 +32,7 @@ const ENTRY_KINDS: &str = "api-gateway control-plane-request-limit exported-serv
 const ABSENT: [&str; 2] = ["must be enabled", "invalid config entry kind"];
 
 pub(crate) async fn forecast(source: &Client, address: &Server) -> anyhow::Result<Vec<Finding>> {
-    // Reports a server that does not answer, or an unknown token, in the usual words.
+    // Reports a server that does not respond, or an unknown token, in the usual words.
     Datacenters::read(source).await?;
     if !source.reaches_consul().await {
         return Err(unmet(format!("{address} is not Consul; name a server or an agent of Consul")));

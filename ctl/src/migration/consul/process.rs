@@ -87,7 +87,7 @@ impl Process {
         service_group(&groups)?.rsplit('/').next().map(str::to_owned)
     }
 
-    /// Returns the names of the other programs in its unit, by process id. Its wrapper, checks and handlers do not count.
+    /// Returns the names of the other processes in its unit, by process id. Its wrapper, checks and handlers do not count.
     pub(crate) fn other_programs(&self) -> anyhow::Result<BTreeMap<u32, String>> {
         let groups = fs::read_to_string(self.dir.join("cgroup")).context("read the unit of Consul")?;
         let (group, own) = service_group(&groups).zip(id_of(&self.dir)).context("read the unit of Consul")?;

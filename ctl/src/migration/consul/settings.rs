@@ -59,7 +59,7 @@ const NO_SOCKET: &str = "clients of this socket have to use TCP";
 /// The time after which Consul removes a failed host by default.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(72 * 3600);
 
-/// The names of settings, separated by spaces, and their rule. The name of a block covers all of its members.
+/// The names of settings, separated by spaces, and their rule. The name of a block covers all of its fields.
 const SETTINGS: &[(&str, Rule)] = &[
     ("service services", Blocks(definitions::service)),
     ("check checks", Blocks(definitions::check)),
@@ -381,7 +381,7 @@ fn judged(rule: Rule, name: &str, value: &Value, all: &[Document]) -> Vec<Findin
     }]
 }
 
-/// Judges a setting that has no row: by its members if it is a block with known ones, and otherwise as unknown.
+/// Judges a setting that has no row: by its fields if it is a block with known ones, and otherwise as unknown.
 fn members(name: &str, value: &Value, all: &[Document]) -> Vec<Finding> {
     let below = format!("{name}.");
     let is_block = SETTINGS.iter().flat_map(|(names, _)| names.split(' ')).any(|known| known.starts_with(&below));

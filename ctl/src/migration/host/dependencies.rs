@@ -163,7 +163,7 @@ impl<'h> Takeover<'h> {
         }
     }
 
-    /// Plans copies of the certificates and programs that a file of Konsul names. Other files may change, so a copy would be wrong.
+    /// Plans copies of the certificates and executables that a file of Konsul names. Other files may change, so a copy would be wrong.
     fn add_own_file(&mut self, path: &Path, user: &User) -> anyhow::Result<()> {
         let Some(text) = read_text(path) else { return Ok(()) };
         let is_config = path == Path::new(CONFIG);

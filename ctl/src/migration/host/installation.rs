@@ -49,9 +49,9 @@ pub(crate) struct Installation {
     pub(super) service: Service,
     /// The addresses for clients that Konsul takes over.
     pub(super) ports: Vec<Port>,
-    /// The address at which this program reaches Consul.
+    /// The address at which konsulctl reaches Consul.
     pub(super) api: Port,
-    /// The certificate that this program shows there, if it is asked for one.
+    /// The certificate that konsulctl shows there, if it is asked for one.
     pub(super) identity: Option<Identity>,
     /// The units that replace Consul's watches.
     pub(super) watches: Vec<String>,

@@ -1,4 +1,4 @@
-//! The part of the move that each host carries out for itself.
+//! The part of the move that each host runs for itself.
 
 mod comparison;
 pub(crate) mod config;

@@ -15,7 +15,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// Both systems answer this without any permission, and only after their leader has heard from a majority.
+/// Both systems respond to this without any permission, and only after their leader has heard from a majority.
 const REQUEST: &str = "/v1/session/info/00000000-0000-0000-0000-000000000000?consistent";
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// A pause that has not ended by then is reported with its length so far.

@@ -133,7 +133,7 @@ fn tcp_socket(address: SocketAddr) -> io::Result<TcpSocket> {
     if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
 }
 
-/// Waits until requests for this port are passed on. Returns the address for them, and the number of cuts.
+/// Waits until requests for this port are passed on. Returns the address for them, and the number of disconnects.
 async fn route(port: Port, routes: &mut watch::Receiver<Routes>) -> io::Result<(SocketAddr, u64)> {
     loop {
         let now = *routes.borrow_and_update();

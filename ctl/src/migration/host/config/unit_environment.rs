@@ -23,7 +23,7 @@ const OF_GO: [&str; 3] = ["GOGC", "GOMAXPROCS", "GOMEMLIMIT"];
 const USUAL_PATH: [&str; 7] =
     ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin", "/snap/bin"];
 
-/// A process that ends within this time, such as the command for a reload, is no program of the unit.
+/// A process that ends within this time, such as the command for a reload, does not count as part of the unit.
 const TRANSIENT_MAX: Duration = Duration::from_secs(1);
 
 pub(crate) type Variables = BTreeMap<String, String>;
