@@ -20,7 +20,7 @@ pub(crate) struct Kind {
     pub(crate) list: &'static str,
     /// The path of a single object.
     pub(crate) one: &'static str,
-    /// The member that identifies an object in paths. If it is the id, objects also have a name.
+    /// The field that identifies an object in paths. If it is the id, objects also have a name.
     pub(crate) key: &'static str,
     pub(crate) columns: &'static [(&'static str, &'static str)],
 }
@@ -64,12 +64,12 @@ impl Kind {
         Path::new(&format!("{}/{}", self.one, text(object, self.key)))
     }
 
-    /// Returns all objects, without their long members.
+    /// Returns all objects, without their long fields.
     pub(crate) async fn all(&self, client: &Client) -> anyhow::Result<Vec<Value>> {
         Ok(client.get(self.list).await?)
     }
 
-    /// Returns the object that has one of these names or ids, without its long members.
+    /// Returns the object that has one of these names or ids, without its long fields.
     pub(crate) async fn listed(&self, names: &[&str], context: &Context) -> anyhow::Result<Option<Value>> {
         let is_named = |object: &Value| {
             let own = [self.key, "Name"].map(|member| text(object, member));

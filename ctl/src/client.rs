@@ -1,7 +1,7 @@
 //! Sends requests to the API over HTTP/1.1. The first server that can be reached answers.
 //!
 //! The client tries the next server only if a connection fails. Once a request has been sent, its outcome is unknown, and only the caller
-//! knows whether repeating it is harmless. This module does not interpret or print the answers.
+//! knows whether repeating it is harmless. This module does not interpret or print the responses.
 
 mod error;
 
@@ -166,9 +166,9 @@ pub(crate) struct Client {
     /// Whether a server is a Consul agent, by its position in the list. Contains only servers that were checked.
     consuls: Mutex<HashMap<usize, bool>>,
     pending: Mutex<Option<Pending>>,
-    /// Whether the last answer that reported the state of the leader reported none.
+    /// Whether the last response that reported the state of the leader reported none.
     is_leaderless: AtomicBool,
-    /// Whether an answer omitted entries that the client's token may not read.
+    /// Whether a response omitted entries that the client's token may not read.
     was_shortened: AtomicBool,
 }
 
@@ -229,17 +229,17 @@ impl Client {
         lock(&self.idle).clear();
     }
 
-    /// Returns the request that waits for its answer: the latest one, if there are several.
+    /// Returns the request that waits for its response: the latest one, if there are several.
     pub(crate) fn pending(&self) -> Option<Pending> {
         lock(&self.pending).clone()
     }
 
-    /// Returns whether the last answer that reported the state of the leader reported none.
+    /// Returns whether the last response that reported the state of the leader reported none.
     pub(crate) fn heard_of_no_leader(&self) -> bool {
         self.is_leaderless.load(Ordering::Relaxed)
     }
 
-    /// Returns whether an answer omitted entries that the client's token may not read.
+    /// Returns whether a response omitted entries that the client's token may not read.
     pub(crate) fn was_shortened(&self) -> bool {
         self.was_shortened.load(Ordering::Relaxed)
     }
@@ -294,7 +294,7 @@ impl Client {
         self.timeout
     }
 
-    /// Sends a request and returns the answer, whatever its status.
+    /// Sends a request and returns the response, whatever its status.
     pub(crate) async fn send(&self, request: &ApiRequest) -> Result<Answer<'_>, ClientError> {
         *lock(&self.pending) = Some(Pending {
             since: Instant::now(),
@@ -324,12 +324,12 @@ impl Client {
         self.send_over(connection, request).await?.ok_or_else(closed)
     }
 
-    /// Returns the answer if its status is 2xx, otherwise an error with the server's message.
+    /// Returns the response if its status is 2xx, otherwise an error with the server's message.
     pub(crate) async fn ask(&self, request: &ApiRequest) -> Result<Answer<'_>, ClientError> {
         self.ask_or(request, StatusCode::OK).await
     }
 
-    /// Returns the answer if its status is 2xx or `valid`, otherwise an error with the server's message.
+    /// Returns the response if its status is 2xx or `valid`, otherwise an error with the server's message.
     pub(crate) async fn ask_or(&self, request: &ApiRequest, valid: StatusCode) -> Result<Answer<'_>, ClientError> {
         let answer = self.send(request).await?;
         if answer.status.is_success() || answer.status == valid { Ok(answer) } else { Err(answer.into_error().await) }
@@ -345,7 +345,7 @@ impl Client {
         self.ask_or(&ApiRequest::get(path), StatusCode::NOT_FOUND).await?.list().await
     }
 
-    /// Returns the decoded body of the answer.
+    /// Returns the decoded body of the response.
     pub(crate) async fn json<T: DeserializeOwned>(&self, request: &ApiRequest) -> Result<T, ClientError> {
         self.ask(request).await?.json().await
     }
@@ -424,7 +424,7 @@ impl Client {
 /// state.
 async fn is_consul(server: &Server, within: Duration) -> bool {
     let client = Client::new(vec![server.clone()], within);
-    // Boxed, because each request may begin with this question.
+    // Boxed, because each request may begin with this check.
     let status = async |request| Box::pin(client.send(&request)).await.ok().map(|answer| answer.status);
     status(ApiRequest::new(Method::OPTIONS, "/v1/cluster/leader")).await == Some(StatusCode::NOT_FOUND)
         && status(ApiRequest::get("/v1/status/leader")).await == Some(StatusCode::OK)
@@ -497,17 +497,17 @@ impl Answer<'_> {
         self.head.headers.get(headers::INDEX)?.to_str().ok()?.parse().ok()
     }
 
-    /// Returns a header of the answer.
+    /// Returns a header of the response.
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.head.headers.get(name)?.to_str().ok()
     }
 
-    /// Returns whether the answer omits entries that the client's token may not read.
+    /// Returns whether the response omits entries that the client's token may not read.
     pub(crate) fn is_shortened(&self) -> bool {
         self.header(headers::SHORTENED) == Some("true")
     }
 
-    /// Returns the answer, or an error if it omits entries that the client's token may not read. For commands that act on missing entries.
+    /// Fails if the response omits entries that the client's token may not read. For commands that act on missing entries.
     pub(crate) fn whole(self) -> Result<Self, ClientError> {
         if self.is_shortened() {
             return Err(ClientError::Shortened(self.call));
@@ -559,7 +559,7 @@ impl Answer<'_> {
         self.json().await
     }
 
-    /// Turns the answer into an error with the server's message.
+    /// Turns the response into an error with the server's message.
     pub(crate) async fn into_error(self) -> ClientError {
         const PERMISSION_REMEDY: &str =
             "use sudo on a server, or set KONSUL_HTTP_TOKEN to a token with this permission";

@@ -20,7 +20,7 @@ use std::{collections::BTreeMap, ffi::OsStr, io, time::Duration};
 
 /// Set by the script to the name of its shell.
 const VARIABLE: &str = "KONSULCTL_COMPLETE";
-/// Timeout of the request. The user is typing, so a later answer is useless.
+/// Timeout of the request. The user is typing, so a later response is useless.
 const PATIENCE: Duration = Duration::from_millis(400);
 /// Maximum number of suggested keys. A longer list does not help.
 const KEYS_MAX: usize = 200;
@@ -89,7 +89,7 @@ fn services() -> Vec<CompletionCandidate> {
     services.into_keys().take(NAMES_MAX).map(CompletionCandidate::new).collect()
 }
 
-/// Returns the answer of the server on the typed line, or of the default one.
+/// Returns the response of the server on the typed line, or of the default one.
 fn fetch<T: serde::de::DeserializeOwned>(path: Path) -> Option<T> {
     let servers = servers(std::env::args())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;

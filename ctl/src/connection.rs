@@ -1,8 +1,8 @@
-//! HTTP/1.1 over one connection, on which the answer can still be read after the server has stopped reading the request.
+//! HTTP/1.1 over one connection, on which the response can still be read after the server has stopped reading the request.
 //!
 //! A server that rejects a request may answer and close the connection while the body is being sent. Then writing fails, although the
-//! answer with the reason has arrived. So this stream discards bytes that can no longer be written, and reports the failure only if no
-//! answer follows.
+//! response with the reason has arrived. So this stream discards bytes that can no longer be written, and reports the failure only if no
+//! response follows.
 
 use anyhow::{Context as _, bail};
 use hyper::{
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Join, join};
 
-    /// A stream that refuses all writes, and contains this answer.
+    /// A stream that refuses all writes, and contains this response.
     struct Refusing;
 
     impl AsyncWrite for Refusing {

@@ -20,7 +20,7 @@ impl Context {
         Self { client, output, has_told_of_nodes: Cell::new(false) }
     }
 
-    /// Sends a request and prints the answer: as JSON if requested, otherwise as the text that `text` returns.
+    /// Sends a request and prints the response: as JSON if requested, otherwise as the text that `text` returns.
     pub(crate) async fn show<T: DeserializeOwned + Serialize>(
         &self,
         request: &ApiRequest,

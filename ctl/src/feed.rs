@@ -1,4 +1,4 @@
-//! Reads answers again whenever they change, using blocking queries.
+//! Reads responses again whenever they change, using blocking queries.
 //!
 //! The feed is level-triggered: a change only means that the state must be read again. Several quick changes may appear as one, but the
 //! last state is always read.
@@ -21,11 +21,11 @@ pub(crate) const WAIT: Duration = Duration::from_secs(300);
 pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// One or several answers of the server that are read together.
+/// One or several responses of the server that are read together.
 pub(crate) struct Feed<'c> {
     context: &'c Context,
     sources: Vec<Source>,
-    /// Whether an answer that omits entries which the client's token may not read is an error.
+    /// Whether a response that omits entries which the client's token may not read is an error.
     is_whole: bool,
 }
 
@@ -34,7 +34,7 @@ struct Source {
     index: u64,
 }
 
-/// The body of an answer, or `None` if nothing was found.
+/// The body of a response, or `None` if nothing was found.
 pub(crate) type Body = Option<Vec<u8>>;
 
 impl<'c> Feed<'c> {
@@ -43,12 +43,12 @@ impl<'c> Feed<'c> {
         Self { context, sources, is_whole: false }
     }
 
-    /// Rejects answers that omit entries which the client's token may not read.
+    /// Rejects responses that omit entries which the client's token may not read.
     pub(crate) fn whole(self) -> Self {
         Self { is_whole: true, ..self }
     }
 
-    /// Reads all answers.
+    /// Reads all responses.
     pub(crate) async fn read(&mut self) -> anyhow::Result<Vec<Body>> {
         let mut bodies = Vec::new();
         for source in &mut self.sources {
@@ -59,7 +59,7 @@ impl<'c> Feed<'c> {
         Ok(bodies)
     }
 
-    /// Reads all answers, and retries until a server can answer.
+    /// Reads all responses, and retries until a server can answer.
     pub(crate) async fn read_patiently(&mut self) -> anyhow::Result<Vec<Body>> {
         let mut pause = PAUSE_MIN;
         loop {
@@ -70,7 +70,7 @@ impl<'c> Feed<'c> {
         }
     }
 
-    /// Waits until any answer differs from the last one that was read. Retries after transient failures.
+    /// Waits until any response differs from the last one that was read. Retries after transient failures.
     pub(crate) async fn changed(&self) -> anyhow::Result<()> {
         let mut pause = PAUSE_MIN;
         loop {
@@ -83,7 +83,7 @@ impl<'c> Feed<'c> {
         }
     }
 
-    /// Returns the index of the first answer, for programs that compare it.
+    /// Returns the index of the first response, for programs that compare it.
     pub(crate) fn index(&self) -> u64 {
         self.sources.first().map_or(0, |source| source.index)
     }
@@ -106,7 +106,7 @@ async fn differs(source: &Source, is_whole: bool, context: &Context) -> anyhow::
     }
 }
 
-/// Returns the answer and its index, as soon as the index has passed `after`, but no later than after `wait`.
+/// Returns the response and its index, as soon as the index has passed `after`, but no later than after `wait`.
 pub(crate) async fn ask(
     path: &Path,
     after: u64,
@@ -119,7 +119,7 @@ pub(crate) async fn ask(
     let is_absent = answer.status == StatusCode::NOT_FOUND;
     // Without an index, the next query would not block, and this loop would run without a pause.
     let index = answer.index().filter(|index| *index > 0);
-    // An answer without entries still has an index. If there is none, the server does not support this path.
+    // A response without entries still has an index. If there is none, the server does not support this path.
     if !answer.status.is_success() && (!is_absent || index.is_none()) {
         return Err(answer.into_error().await.into());
     }
@@ -129,7 +129,7 @@ pub(crate) async fn ask(
     Ok(((!is_absent).then_some(body), index))
 }
 
-/// Decodes an answer. A missing answer becomes an empty value.
+/// Decodes a response. A missing response becomes an empty value.
 pub(crate) fn decoded<T: DeserializeOwned + Default>(body: &Body) -> anyhow::Result<T> {
     match body {
         Some(bytes) => serde_json::from_slice(bytes).context("read the server's response"),

@@ -4,7 +4,7 @@ use anyhow::anyhow;
 use konsul_api::hcl::{self, Dialect, Kind, Mistake};
 use serde_json::{Map, Value as Json};
 
-/// The members of an object in their order. A name may occur twice.
+/// The fields of an object in their order. A name may occur twice.
 pub(crate) type Members = Vec<(String, Value)>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,12 +107,12 @@ fn quoted(text: &str) -> String {
     Json::from(text).to_string().replace('$', r"\u0024")
 }
 
-/// Returns a member. Consul ignores the case of its own names.
+/// Returns a field. Consul ignores the case of its own names.
 pub(crate) fn member<'m>(members: &'m Members, name: &str) -> Option<&'m Value> {
     members.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
-/// Returns the text of a member.
+/// Returns the text of a field.
 pub(crate) fn scalar<'m>(members: &'m Members, name: &str) -> Option<&'m str> {
     member(members, name)?.as_str()
 }

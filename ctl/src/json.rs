@@ -1,18 +1,18 @@
-//! Reads objects of the API whose members differ between versions of Consul.
+//! Reads objects of the API whose fields differ between versions of Consul.
 
 use serde_json::Value;
 
-/// Returns the text of a member, which is empty if the object lacks it.
+/// Returns the text of a field, which is empty if the object lacks it.
 pub(crate) fn text<'v>(object: &'v Value, member: &str) -> &'v str {
     object[member].as_str().unwrap_or_default()
 }
 
-/// Returns the elements of a member, which Go writes as `null` or omits if there are none.
+/// Returns the elements of a field, which Go writes as `null` or omits if there are none.
 pub(crate) fn elements<'v>(object: &'v Value, member: &str) -> &'v [Value] {
     object[member].as_array().map_or(&[], Vec::as_slice)
 }
 
-/// Returns only the given members of an object.
+/// Returns only the given fields of an object.
 pub(crate) fn only(object: &Value, members: &[&str]) -> Value {
     Value::Object(members.iter().filter_map(|name| Some(((*name).to_owned(), object.get(name)?.clone()))).collect())
 }
@@ -23,7 +23,7 @@ pub(crate) fn unknown_fields(object: &Value, is_known: impl Fn(&str) -> bool) ->
     set.map(|(name, _)| name.as_str()).filter(|name| !is_known(name)).collect()
 }
 
-/// Returns the value without its empty members, or `None` if nothing is left. Versions differ in which empty members they write.
+/// Returns the value without its empty fields, or `None` if nothing is left. Versions differ in which empty fields they write.
 pub(crate) fn essence(value: &Value) -> Option<Value> {
     let is_empty = match value {
         Value::Object(members) => {

@@ -104,7 +104,7 @@ async fn run(args: Args, output: Output) -> Exit {
     }
 }
 
-/// Prints notes about a successful answer: a Consul agent sent it, or it may be outdated.
+/// Prints notes about a successful response: a Consul agent sent it, or it may be outdated.
 async fn remark(context: &Context) {
     if let Some(consul) = context.client.consul() {
         context.output.note(&format!("Note: {consul}"));

@@ -105,7 +105,7 @@ impl Server {
     }
 }
 
-/// Connects to a socket whose path may be longer than the 107 bytes for which its address has room.
+/// Connects to a socket whose path may be longer than the 107 bytes for which its address has space.
 async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
     match (path.parent(), path.file_name()) {
         (Some(dir), Some(name)) if path.as_os_str().len() > 107 => {

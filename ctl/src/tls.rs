@@ -1,4 +1,4 @@
-//! TLS connections to a server: trusted authorities and the client's certificate. The environment sets both, as for Consul's clients.
+//! TLS connections to a server: trusted CAs and the client's certificate. The environment sets both, as for Consul's clients.
 
 use rustls::{
     ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
@@ -77,7 +77,7 @@ pub(crate) async fn needs_certificate(address: std::net::SocketAddr) -> anyhow::
     Ok(tokio::time::timeout(RESPONSE_TIMEOUT, response).await?.is_err())
 }
 
-/// Returns the configuration for servers that do not belong to the cluster, such as object stores. It trusts the authorities of this host,
+/// Returns the configuration for servers that do not belong to the cluster, such as object stores. It trusts the CAs of this host,
 /// whatever the environment says about the cluster.
 pub(crate) fn of_other_servers() -> Result<Arc<ClientConfig>, String> {
     let mut roots = RootCertStore::empty();
@@ -128,7 +128,7 @@ fn config() -> Result<ClientConfig, String> {
     builder.with_client_auth_cert(certificates(of_cert, &cert)?, secret).map_err(|error| error.to_string())
 }
 
-/// Returns the configured authorities, otherwise those of this host.
+/// Returns the configured CAs, otherwise those of this host.
 fn roots() -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     let found = if let Some((name, path)) = variable(&["KONSUL_CACERT", "CONSUL_CACERT"]) {
@@ -141,7 +141,7 @@ fn roots() -> Result<RootCertStore, String> {
     } else {
         rustls_native_certs::load_native_certs().certs
     };
-    // The authorities of a host may include malformed ones, which other programs ignore as well.
+    // The CAs of a host may include malformed ones, which other programs ignore as well.
     let (usable, odd) = roots.add_parsable_certificates(found);
     if usable == 0 && odd > 0 {
         return Err("none of the configured certificate authorities can be used".to_owned());

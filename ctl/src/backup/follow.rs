@@ -1,4 +1,4 @@
-//! Continuously copies the log to the place of the backups, in segments. Entries that were committed more than
+//! Continuously copies the log to the backup destination, in segments. Entries that were committed more than
 //! some seconds ago survive the loss of all hosts.
 
 use super::{
@@ -70,7 +70,7 @@ struct Waiting {
     continues: bool,
 }
 
-/// The state of the two halves. One reads from the node, and the other writes to the place of the backups, however slow that is.
+/// The state of the two halves. One reads from the node, and the other writes to the backup destination, however slow that is.
 struct Follower<'f> {
     args: &'f Follow,
     context: &'f Context,
@@ -78,7 +78,7 @@ struct Follower<'f> {
     position: RefCell<Option<Position>>,
     queue: RefCell<VecDeque<Waiting>>,
     came: Notify,
-    /// The last log index that has been written to the place.
+    /// The last log index that has been written to the destination.
     kept: Cell<u64>,
     /// The node no longer has the log before this index, or that log belongs to an earlier epoch.
     gone: Cell<u64>,
@@ -282,7 +282,7 @@ impl Follower<'_> {
         Ok(at)
     }
 
-    /// Writes the segments to their place, in order, until the end. With `--once`, an error ends it.
+    /// Writes the segments to their destination, in order, until the end. With `--once`, an error ends it.
     async fn keep(&self) -> anyhow::Result<()> {
         let output = self.context.output;
         loop {

@@ -18,7 +18,7 @@ pub(crate) struct Position {
     pub(crate) previous: String,
 }
 
-/// The answer of the node.
+/// The response of the node.
 pub(crate) enum Next {
     Segment(Box<SegmentFacts>, Scratch),
     /// No entries were written after the position.
@@ -32,7 +32,8 @@ impl Position {
         Self { index: facts.last, epoch: facts.epoch, previous: facts.id.clone() }
     }
 
-    /// Requests the segment after this position. `kept` is the last entry that was written to the place, for the metrics; 0 reports none.
+    /// Requests the segment after this position. `kept` is the last entry that was written to the destination, for the metrics; 0 reports
+    /// none.
     pub(crate) async fn next(&self, kept: u64, every: Duration, context: &Context) -> anyhow::Result<Next> {
         let every = every.min(EVERY_MAX);
         let path = Path::new("/v1/cluster/log")

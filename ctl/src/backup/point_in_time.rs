@@ -1,5 +1,5 @@
-//! Restores the state of an earlier moment from a base archive and the log segments after it. The daemon's program combines them, and also
-//! decides whether the state at that moment is certain.
+//! Restores the state at an earlier point in time from a base archive and the log segments after it. The daemon's binary combines them, and
+//! also decides whether the state at that point in time is certain.
 
 use super::{
     archive::{
@@ -32,7 +32,7 @@ use konsul_api::{
 };
 use std::{cell::RefCell, fs, path::Path, time::Duration};
 
-/// Which moment.
+/// The point in time to restore.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Moment {
     pub(crate) to_time: Option<u64>,
@@ -41,15 +41,16 @@ pub(crate) struct Moment {
     pub(crate) of_epoch: Option<u32>,
 }
 
-/// The places to search for a moment, and the means to read it.
+/// The destinations to search for a point in time, and the means to read it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Source<'s> {
     pub(crate) place: &'s Location,
     pub(crate) identity: &'s Identity,
     pub(crate) konsuld: &'s Konsuld,
-    /// Whether a node may be asked for log entries that the place does not contain yet.
+    /// Whether a node may be asked for log entries that the destination does not contain yet.
     pub(crate) has_node: bool,
-    /// Whether the state is for another cluster than the one that it is from. That cluster may have its own archives in the place already.
+    /// Whether the state is for another cluster than the one that it is from. That cluster may have its own archives in the destination
+    /// already.
     pub(crate) is_moved: bool,
     /// The user's options that a suggested command repeats, each after a space.
     pub(crate) options: &'s str,
@@ -62,7 +63,7 @@ impl<'s> Source<'s> {
     }
 }
 
-/// The state of that moment as an archive. Its files are deleted when this value is dropped.
+/// The state at that point in time as an archive. Its files are deleted when this value is dropped.
 pub(crate) struct RestoredState {
     pub(crate) archive: Readable,
     pub(crate) answer: ReplayAnswer,
@@ -86,7 +87,7 @@ impl Moment {
         }
     }
 
-    /// Builds the state of the moment. If that state is not certain, returns an error before anything is changed.
+    /// Builds the state at the point in time. If that state is not certain, returns an error before anything is changed.
     pub(crate) async fn make(&self, source: Source<'_>, context: &Context) -> anyhow::Result<RestoredState> {
         let wanted = self.wanted();
         if let Wanted::Time(ms) = wanted
@@ -198,7 +199,7 @@ impl ClusterFacts {
     }
 }
 
-/// The search for one moment.
+/// The search for one point in time.
 struct Search<'s> {
     source: Source<'s>,
     wanted: Wanted,
@@ -253,7 +254,7 @@ impl Search<'_> {
         for base in self.kept.bases(self.wanted) {
             match self.open(base).await {
                 Ok(Some(archive)) => return self.replay(base, &archive).await.map_err(|error| self.refused(error)),
-                // The name contains the time of another clock, and the archive turned out to be newer than the moment.
+                // The name contains the time of another clock, and the archive turned out to be newer than the point in time.
                 Ok(None) => {}
                 // An older archive may lead to the same state.
                 Err(error) if is_damaged(&error) && self.wanted != Wanted::Everything => {
@@ -267,7 +268,7 @@ impl Search<'_> {
         Err(self.refused(damage.unwrap_or_else(nothing)))
     }
 
-    /// Returns the archive, unless its last entry is newer than the moment.
+    /// Returns the archive, unless its last entry is newer than the point in time.
     async fn open(&self, base: &Shelved) -> anyhow::Result<Option<Readable>> {
         let archive = base.place()?.fetch(self.context).await?.decrypted(self.source.identity)?;
         let facts = self.source.konsuld.inspect(&archive).map_err(|error| named(error, &base.file))?;
@@ -288,7 +289,7 @@ impl Search<'_> {
             // This is reported even if the node can fill the gap, because the damaged file has to be replaced.
             self.context.output.note(&format!("{error:#}"));
         }
-        // The node may still have entries that are missing or damaged in the place.
+        // The node may still have entries that are missing or damaged in the destination.
         if let Some(last) = answer.as_ref().err().and_then(end_of_log)
             && self.wanted != Wanted::Everything
             && self.ask_node(Position { index: last, epoch: base.epoch, previous: String::new() }, dir.path()).await
@@ -312,7 +313,7 @@ impl Search<'_> {
         Ok(RestoredState { answer, archive, base, segments, predecessor: None, _dir: dir })
     }
 
-    /// Lets the daemon's program decide whether the moment is certain, and restore it.
+    /// Lets the daemon's binary decide whether the point in time is certain, and restore it.
     fn replayed(&self, archive: &Readable, dir: &Path, out: &Path) -> anyhow::Result<ReplayAnswer> {
         let mut command = self.source.konsuld.archive("replay", archive)?;
         command.arg("--segments").arg(dir).arg("--out").arg(out);
@@ -330,8 +331,8 @@ impl Search<'_> {
         daemon::answer(&mut command)
     }
 
-    /// Copies the segments of the place under their own names. Damaged ones are omitted, because the moment may not need them. Returns the
-    /// last index and the error of each of these.
+    /// Copies the segments of the destination under their own names. Damaged ones are omitted, because the point in time may not need them.
+    /// Returns the last index and the error of each of these.
     async fn fetch(&self, log: &Log<'_>, dir: &Path) -> anyhow::Result<Vec<(u64, String)>> {
         let unread = RefCell::new(Vec::new());
         let bar = self.context.output.progress(Some(to_u64(log.segments.len())));
@@ -357,7 +358,7 @@ impl Search<'_> {
         Ok(unread.into_inner())
     }
 
-    /// Adds entries that the node still has after the kept log, until the moment is certain. Returns whether the node had any.
+    /// Adds entries that the node still has after the archived log, until the point in time is certain. Returns whether the node had any.
     async fn ask_node(&self, mut at: Position, dir: &Path) -> bool {
         let Some(present) = self.present else { return false };
         let from = at.index;
@@ -387,7 +388,7 @@ impl Search<'_> {
         at.index > from
     }
 
-    /// Adds to an error which moments can be restored instead, and where else to look.
+    /// Adds to an error which points in time can be restored instead, and where else to look.
     fn refused(&self, error: anyhow::Error) -> anyhow::Error {
         let refusal = error.downcast_ref::<Stopped>();
         let Some(Stopped { exit: exit @ (Exit::Precondition | Exit::Damaged), text }) = refusal else { return error };
@@ -406,7 +407,7 @@ impl Search<'_> {
     }
 }
 
-/// Names the other places that may contain the moment.
+/// Names the other destinations that may contain the point in time.
 fn elsewhere(place: &Location, present: Option<&ClusterFacts>) -> String {
     let others = present.map(|present| present.others.join(", ")).unwrap_or_default();
     match (place.is_shared(), others.is_empty()) {
@@ -418,7 +419,7 @@ fn elsewhere(place: &Location, present: Option<&ClusterFacts>) -> String {
     }
 }
 
-/// Returns the last entry of a log that ends before the moment.
+/// Returns the last entry of a log that ends before the point in time.
 fn end_of_log(error: &anyhow::Error) -> Option<u64> {
     let Stopped { text, .. } = error.downcast_ref::<Stopped>()?;
     let (_, rest) = text.split_once(LOG_ENDS)?;
@@ -440,7 +441,7 @@ fn replace(dir: &Path, from: u64, facts: &SegmentFacts, file: &Scratch) -> anyho
     fs::copy(file.path(), to).map(drop).context("write a log segment")
 }
 
-/// Adds the name of the archive to the error, because the daemon's program may have read a temporary file.
+/// Adds the name of the archive to the error, because the daemon's binary may have read a temporary file.
 fn named(error: anyhow::Error, file: &str) -> anyhow::Error {
     match error.downcast::<Stopped>() {
         Ok(Stopped { exit, text }) => {

@@ -18,7 +18,7 @@ use std::path::Path;
 
 const ARCHIVE: &str = "/v1/cluster/archive";
 
-/// How careful to be.
+/// The confirmation and safety options of a restore.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct How {
     pub(crate) yes: bool,

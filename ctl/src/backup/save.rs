@@ -66,7 +66,7 @@ pub(crate) struct Save {
 #[derive(Debug, Serialize)]
 pub(crate) struct Saved {
     pub(crate) file: String,
-    /// Whether it was restored on trial.
+    /// Whether it was restored as a test.
     pub(crate) verified: bool,
     /// The duration of that test.
     #[serde(skip)]
@@ -222,7 +222,7 @@ pub(crate) struct ConsulSaved {
     pub(crate) is_stdout: bool,
 }
 
-/// Saves the answer of `/v1/snapshot` unchanged.
+/// Saves the response of `/v1/snapshot` unchanged.
 pub(crate) async fn container(save: &Save, file: &Path, context: &Context) -> anyhow::Result<ConsulSaved> {
     let mut draft = Draft::of_file(file, context.output)?;
     let began = Instant::now();

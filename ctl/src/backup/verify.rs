@@ -1,4 +1,4 @@
-//! The daemon's program restores an archive on trial.
+//! The daemon's binary restores an archive as a test.
 
 use super::{
     archive::{
@@ -25,7 +25,7 @@ pub(crate) struct Verify {
     pub(crate) konsuld: Konsuld,
 }
 
-/// Restores the archive on trial. With `--report`, the node counts a failure.
+/// Restores the archive as a test. With `--report`, the node counts a failure.
 pub(crate) async fn archive(verify: &Verify, context: &Context) -> anyhow::Result<VerifyAnswer> {
     let done = attempt(verify, context).await;
     if done.is_err() && verify.report {
@@ -59,7 +59,7 @@ pub(crate) fn report_of(archive: &ArchiveFacts, took_ms: u64, place: &Location, 
     }
 }
 
-/// Performs the trial restore.
+/// Performs the test restore.
 pub(crate) fn on_trial(archive: &Readable, scratch: Option<&Path>, konsuld: &Konsuld) -> anyhow::Result<VerifyAnswer> {
     if archive.format()? == Format::Consul {
         let text = "it is in Consul's format, which contains no digest; `snapshot inspect` verifies its checksums";

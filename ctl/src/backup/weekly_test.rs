@@ -22,7 +22,7 @@ use serde::Serialize;
 #[serde(untagged)]
 pub(crate) enum Trial {
     Newest(VerifyAnswer),
-    /// It has the members of the other variant, too.
+    /// It has the fields of the other variant, too.
     New {
         #[serde(flatten)]
         saved: Box<Saved>,

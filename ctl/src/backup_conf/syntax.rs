@@ -66,7 +66,7 @@ impl Reader<'_> {
         std::iter::from_fn(|| self.next_if(&is_wanted)).collect()
     }
 
-    /// Skips a comment. Returns a trap if a backslash at its end hides a setting, as it does before systemd 254.
+    /// Skips a comment. Returns a warning if a backslash at its end hides a setting, as it does before systemd 254.
     fn comment(&mut self) -> Option<&'static str> {
         let text = self.take_while(|byte| !is_break(byte));
         let is_continued = text.iter().rev().take_while(|byte| **byte == b'\\').count() % 2 == 1;

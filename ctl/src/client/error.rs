@@ -1,4 +1,4 @@
-//! Errors of requests: no answer, or an answer that the caller cannot use.
+//! Errors of requests: no response, or a response that the caller cannot use.
 
 use crate::server::{Server, Source};
 use hyper::{Method, StatusCode};
@@ -26,7 +26,7 @@ impl fmt::Display for Call {
     }
 }
 
-/// The reason why a request has no answer, or an unusable one.
+/// The reason why a request has no response, or an unusable one.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClientError {
     /// No server accepted a connection.
@@ -56,14 +56,14 @@ pub(crate) enum ClientError {
     /// The server refused the request, or failed.
     #[error("{} answered {status} to {call}{}", .call.server, detail(.text))]
     Status { call: Call, status: StatusCode, text: String },
-    /// The answer does not have the form that the API specifies.
+    /// The response does not have the form that the API specifies.
     #[error("{} sent an unexpected response to {call}; is that a Konsul server?", .call.server)]
     Decode {
         call: Call,
         #[source]
         source: serde_json::Error,
     },
-    /// The answer omits entries that the client's token may not read.
+    /// The response omits entries that the client's token may not read.
     #[error(
         "{} returned an incomplete response to {}, because this token may not read everything; set KONSUL_HTTP_TOKEN \
          to a token with more permissions",
@@ -81,7 +81,7 @@ pub(crate) enum ClientError {
 }
 
 impl ClientError {
-    /// Returns the status of the answer, if there was one.
+    /// Returns the status of the response, if there was one.
     pub(crate) fn status(&self) -> Option<u16> {
         self.answer().map(|(status, _)| status.as_u16())
     }
@@ -107,7 +107,7 @@ impl ClientError {
         Some((*status, text))
     }
 
-    /// Returns whether a missing leader may be the reason although no answer says so. The client may time out before the server answers,
+    /// Returns whether a missing leader may be the reason although no response says so. The client may time out before the server answers,
     /// and a server may only report that it could not reach the former leader.
     pub(crate) fn may_be_leaderless(&self) -> bool {
         matches!(self, Self::Timeout { .. }) || self.answer().is_some_and(|(status, _)| status.is_server_error())

@@ -8,7 +8,7 @@ use crate::client::{ApiRequest, Client};
 use hyper::StatusCode;
 use konsul_api::health;
 
-/// Returns the health. Status 503 is a valid answer here, not an error.
+/// Returns the health. Status 503 is a valid response here, not an error.
 pub(crate) async fn health(client: &Client, path: &str) -> anyhow::Result<health::Health> {
     Ok(client.ask_or(&ApiRequest::get(path), StatusCode::SERVICE_UNAVAILABLE).await?.json().await?)
 }

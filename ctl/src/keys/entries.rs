@@ -6,10 +6,10 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 
-/// One entry of a file. The members have the names of `consul kv export`. `GET /v1/kv/?recurse` has the same names, capitalized.
+/// One entry of a file. The fields have the names of `consul kv export`. `GET /v1/kv/?recurse` has the same names, capitalized.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entry<'a> {
-    /// The key. In an answer of the server it has replacement characters where the key is not text.
+    /// The key. In a response of the server it has replacement characters where the key is not text.
     #[serde(alias = "Key", alias = "KEY", borrow, default, skip_serializing_if = "Option::is_none")]
     key: Option<Cow<'a, str>>,
     /// The key in base64, if it is not text.

@@ -36,7 +36,7 @@ impl Write {
     }
 }
 
-/// The answer: whether the only key was written, the results of a batch, or the reason why the server refuses it.
+/// The response: whether the only key was written, the results of a batch, or the reason why the server refuses it.
 #[derive(Deserialize)]
 #[serde(untagged)]
 pub(crate) enum Reply {

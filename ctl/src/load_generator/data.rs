@@ -33,7 +33,7 @@ pub(crate) enum Failure {
     Closed,
     #[error("timeout")]
     Timeout,
-    /// The answer is not valid HTTP.
+    /// The response is not valid HTTP.
     #[error("protocol")]
     Protocol,
     #[error("status_{0}")]

@@ -100,10 +100,10 @@ pub(crate) async fn session(link: &mut Link) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Sends a request, and returns the beginning of a successful answer.
+/// Sends a request, and returns the beginning of a successful response.
 pub(crate) async fn expect(link: &mut Link, request: &[u8]) -> Result<Vec<u8>, Failure> {
     let reply = link.exchange(request).await?;
-    // Only small answers are parsed, and they fit into 256 bytes. The content of larger ones is not needed.
+    // Only small responses are parsed, and they fit into 256 bytes. The content of larger ones is not needed.
     let kept = reply.body.get(..reply.body.len().min(256)).unwrap_or_default().to_vec();
     if reply.status == 200 { Ok(kept) } else { Err(Failure::Status(reply.status)) }
 }

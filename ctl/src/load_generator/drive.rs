@@ -135,7 +135,7 @@ pub(crate) async fn run(plan: &Plan, works: Vec<Work>, acked: Option<Acked>) -> 
         // The clients start one after the other, not all at once.
         let pace = plan.every.map(|every| {
             let mut pace = interval_at((Instant::now() + every * n / count).into(), every);
-            // Operations that were missed because of a late answer are skipped, not sent in a burst.
+            // Operations that were missed because of a late response are skipped, not sent in a burst.
             pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
             pace
         });

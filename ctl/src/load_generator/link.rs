@@ -56,7 +56,7 @@ impl Link {
     }
 
     /// Sends a request and retries it while that may help, for as long as an election may take. Returns the status and, unless it is 200,
-    /// the text of the first answer that a retry would not change. Only for requests that may be repeated.
+    /// the text of the first response that a retry would not change. Only for requests that may be repeated.
     pub(crate) async fn settled(&mut self, request: &[u8]) -> anyhow::Result<(u16, String)> {
         let mut tries = 0;
         loop {

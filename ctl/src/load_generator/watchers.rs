@@ -1,4 +1,4 @@
-//! Measures the time between one write and the answer to the last of many blocking queries on the same key or service.
+//! Measures the time between one write and the response to the last of many blocking queries on the same key or service.
 
 use super::{
     data::{Data, Failure, Random},
@@ -17,9 +17,9 @@ const WAIT: Duration = Duration::from_secs(60);
 
 /// The result of a run.
 pub(crate) struct Measured {
-    /// The time of each round until the last watcher received its answer.
+    /// The time of each round until the last watcher received its response.
     pub(crate) all: Recorder,
-    /// The time until each watcher received its answer.
+    /// The time until each watcher received its response.
     pub(crate) each: Recorder,
     pub(crate) took: Duration,
 }
@@ -53,7 +53,7 @@ pub(crate) async fn run(
     Ok(measured)
 }
 
-/// Performs one write, and waits for the answers of all watchers.
+/// Performs one write, and waits for the responses of all watchers.
 async fn round(
     links: Vec<Link>,
     index: u64,

@@ -26,12 +26,12 @@ const PAUSE_MIN: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// The longest pause that a receiver can ask for.
 const ASKED_PAUSE_MAX: Duration = Duration::from_secs(3_600);
-/// A receiver that takes a message so often without an answer has it, or will never answer.
+/// A receiver that takes a message so often without a response has it, or will never answer.
 const SILENCES_MAX: u32 = 3;
-/// Timeout for the text of an answer after its status.
+/// Timeout for the text of a response after its status.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 const ANSWER_BYTES_MAX: usize = 64 << 10;
-/// The most characters of an answer that are printed.
+/// The most characters of a response that are printed.
 const ANSWER_CHARS_MAX: usize = 200;
 /// Shorter parts of an address are no secret.
 const SECRET_CHARS_MIN: usize = 6;
@@ -67,7 +67,7 @@ struct Failed {
     at: Instant,
     pause: Duration,
     error: String,
-    /// The number of attempts without an answer.
+    /// The number of attempts without a response.
     silences: u32,
 }
 
@@ -95,7 +95,8 @@ impl Failure {
 }
 
 impl Settings {
-    /// Sends the message, or only its first line if the receiver refuses the whole one. Returns the answer of the receiver, without the address.
+    /// Sends the message, or only its first line if the receiver refuses the whole one. Returns the response of the receiver, without the
+    /// address.
     pub(super) async fn send(&self, message: &Message) -> anyhow::Result<String> {
         let end = Instant::now() + SEND_MAX;
         let sent = self.attempt(message, end).await;
@@ -144,7 +145,7 @@ async fn post(uri: &Uri, (kind, body): (&'static str, String), end: Instant) -> 
     let pause = asked_pause(&head.headers, SystemTime::now());
     match (head.status.as_u16(), pause) {
         (200..=299, _) => Ok(answer),
-        // These answers are about the message. Others, such as 404 after a change of the address, are about all messages.
+        // These responses are about the message. Others, such as 404 after a change of the address, are about all messages.
         (400 | 413 | 422, _) => Err(Rejection::Refused(answer).into()),
         (300..=399, _) => bail!("{answer}{}; set the new address", elsewhere(&head.headers)),
         (_, Some(pause)) => Err(Rejection::Busy { answer, pause }.into()),
@@ -168,7 +169,7 @@ fn elsewhere(headers: &HeaderMap) -> String {
     host.map(|(scheme, host)| format!(", and leads to {scheme}://{host}")).unwrap_or_default()
 }
 
-/// Returns the beginning of an answer. Some servers repeat the path of a request in their errors.
+/// Returns the beginning of a response. Some servers repeat the path of a request in their errors.
 fn without_secrets(answer: &str, path: &str) -> String {
     let parts = path.split(['/', '?', '&', '=']).filter(|part| part.len() >= SECRET_CHARS_MIN);
     let answer = parts.fold(answer.to_owned(), |answer, part| answer.replace(part, "…"));

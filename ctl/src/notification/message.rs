@@ -54,7 +54,7 @@ pub(super) struct Begun<'p> {
     pub(super) comes_and_goes: bool,
 }
 
-/// A problem in a message, and in the record of what was announced. Records of earlier versions have only the first three members.
+/// A problem in a message, and in the record of what was announced. Records of earlier versions have only the first three fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Item {
     /// The id of the problem, as in `/v1/cluster/problems`. It begins with the kind of the thing that fails.

@@ -44,7 +44,7 @@ use std::{
 };
 
 const PROBLEMS: &str = "/v1/cluster/problems?all";
-/// Pause between two looks at the cluster.
+/// Pause between two polls of the cluster.
 const ROUND_MAX: Duration = Duration::from_secs(5);
 const ROUND_MIN: Duration = Duration::from_millis(200);
 /// If nothing has changed for this time since another host began to send a message, its attempt has ended. It takes less.

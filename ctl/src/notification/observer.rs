@@ -46,7 +46,7 @@ struct Seen {
 }
 
 impl Seen {
-    /// Adds the time since the last look, during which the problem was as it was then.
+    /// Adds the time since the last poll, during which the problem was as it was then.
     fn pass(&mut self, elapsed: Duration, max: Duration) {
         self.lasts = match self.since {
             Some(_) => self.lasts.saturating_add(elapsed).min(max),
@@ -77,7 +77,7 @@ impl Observer {
         let lasts_min = after + later;
         let present: BTreeMap<&str, &Problem> =
             found.problems.iter().map(|problem| (problem.id.as_str(), problem)).collect();
-        // If the answer is cut off, a missing problem may still exist.
+        // If the response is cut off, a missing problem may still exist.
         let is_complete = found.count <= to_u64(found.problems.len());
         self.seen.retain(|(id, severity), seen| {
             seen.pass(elapsed, lasts_min);

@@ -91,7 +91,7 @@ impl Outage {
         self.known.notifying.is_empty() || self.known.notifying.contains(node)
     }
 
-    /// Notes which nodes have hosts that send notifications.
+    /// Records which nodes have hosts that send notifications.
     pub(super) fn set_notifying(&mut self, nodes: BTreeSet<String>) -> anyhow::Result<()> {
         if self.known.notifying == nodes {
             return Ok(());
@@ -100,7 +100,7 @@ impl Outage {
         self.save()
     }
 
-    /// Notes that this service starts. systemd restarts it whenever it restarts the server. Returns whether it is time to announce that
+    /// Records that this service starts. systemd restarts it whenever it restarts the server. Returns whether it is time to announce that
     /// this happens again and again.
     pub(super) fn is_restart_loop(&mut self, now: Duration, after: Duration) -> anyhow::Result<bool> {
         let earlier = self.known.starts.take().filter(|starts| now.saturating_sub(starts.last) <= STARTS_GAP_MAX);
@@ -111,7 +111,7 @@ impl Outage {
         Ok(is_loop && self.known.announced.is_none())
     }
 
-    /// Notes that there is an outage. Returns whether it is time to announce it.
+    /// Records that there is an outage. Returns whether it is time to announce it.
     pub(super) fn is_due(&mut self, now: Duration, after: Duration) -> anyhow::Result<bool> {
         self.works_since = None;
         if self.known.since.is_none() {
@@ -123,7 +123,7 @@ impl Outage {
         Ok(self.known.announced.is_none() && lasts >= after.min(AFTER))
     }
 
-    /// Notes that the server works. Returns whether it has done so for long enough to end an outage.
+    /// Records that the server works. Returns whether it has done so for long enough to end an outage.
     pub(super) fn has_recovered(&mut self, now: Duration, after: Duration) -> bool {
         let since = *self.works_since.get_or_insert(now);
         now.saturating_sub(since) >= after.min(WORKS_MIN)

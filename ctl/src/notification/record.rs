@@ -1,4 +1,4 @@
-//! What the hosts know together: the announced problems, and the messages that were not delivered yet. It is the value of one key.
+//! The shared state of the notifiers: the announced problems, and the messages that were not delivered yet. It is the value of one key.
 
 use super::{
     delivery::Outcome,
@@ -92,7 +92,7 @@ impl Record {
             |item: &Item| Item { failing_checks: evidence.failing_checks(&item.id), ..item.without_details() };
         self.announced.extend(failed.iter().map(|item| (item.id.clone(), recorded(item))));
         self.created += 1;
-        // The status of the cluster needs the same right as its id, and the notifier has read it before.
+        // The status of the cluster needs the same permission as its id, and the notifier has read it before.
         let cluster_id = cluster.id.as_deref().unwrap_or_default();
         // A restored backup also restores the counter, so the counter alone could return the id of a message that was already sent.
         let id = format!("{cluster_id}-{time}-{}", self.created);
@@ -109,7 +109,7 @@ impl Record {
         serde_json::to_vec(self).map_or(0, |text| text.len())
     }
 
-    /// Notes that the host of this node sends notifications. Returns whether that was unknown, or long ago.
+    /// Records that the host of this node sends notifications. Returns whether that was unknown, or long ago.
     pub(super) fn note_notifying(&mut self, node: &str, now_ms: u64) -> bool {
         let is_known = self.notifying.get(node).is_some_and(|noted_ms| now_ms.abs_diff(*noted_ms) < NOTED_MS);
         if !is_known {
@@ -141,7 +141,7 @@ impl Record {
         Some(Message { text, ..first })
     }
 
-    /// Notes that the host of this node begins to send that message.
+    /// Records that the host of this node begins to send that message.
     pub(super) fn begin_attempt(&mut self, node: &str) {
         self.sender = Some(node.to_owned());
         self.attempts += 1;

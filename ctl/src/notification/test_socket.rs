@@ -1,5 +1,5 @@
 //! `konsulctl notify --test` asks the running service to send the message. So the test has the user, the sandbox and the settings of real
-//! messages. A request is one line, and so is the answer; both are JSON.
+//! messages. A request is one line, and so is the response; both are JSON.
 
 use super::{message::Message, settings::Settings};
 use crate::{backup_conf::FILE, duration::now_ms, exit::unmet, file};
@@ -32,7 +32,7 @@ struct Request {
     settings: String,
 }
 
-/// The answer of the receiver, or the reason of the failure.
+/// The response of the receiver, or the reason of the failure.
 type Answer = Result<String, String>;
 
 /// Returns the directory that systemd has created for this service.
@@ -69,7 +69,7 @@ async fn answer(listener: &UnixListener, settings: &Settings) -> anyhow::Result<
     send(&mut stream, &answer).await
 }
 
-/// Lets the service send a test message, and returns the answer of the receiver. `None`: this host has no such service.
+/// Lets the service send a test message, and returns the response of the receiver. `None`: this host has no such service.
 pub(super) async fn ask(cluster: &str, settings: &Settings) -> anyhow::Result<Option<String>> {
     let Some(mut stream) = connect().await? else { return Ok(None) };
     send(&mut stream, &Request { cluster: cluster.to_owned(), settings: settings.checksum.clone() }).await?;

@@ -21,7 +21,7 @@ const SMALL_BYTES_MAX: u64 = 1024 * 1024;
 /// The files of an archive.
 const MEMBERS: [&str; 3] = ["meta.json", "state.bin", "SHA256SUMS"];
 
-/// The members of `meta.json` that are printed.
+/// The fields of `meta.json` that are printed.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Meta {
@@ -110,7 +110,7 @@ fn members(file: fs::File) -> io::Result<BTreeMap<String, Member>> {
     Ok(members)
 }
 
-/// Returns the member if its checksum is the expected one, or else what is wrong with the archive.
+/// Returns the entry if its checksum is the expected one, or else what is wrong with the archive.
 fn compare<'a>(members: &'a BTreeMap<String, Member>, member: &str) -> Result<&'a Member, String> {
     let missing = |member| format!(" is not a snapshot: it has no {member}");
     let found = members.get(member).ok_or_else(|| missing(member))?;

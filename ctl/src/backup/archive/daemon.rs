@@ -1,6 +1,6 @@
-//! Runs the daemon's program for tasks that only it supports: reading an archive of the state, and restoring one on trial.
+//! Runs the daemon's binary for tasks that only it supports: reading an archive of the state, and restoring one as a test.
 //!
-//! Both programs are in the same package and directory. Only the daemon knows the format.
+//! Both binaries are in the same package and directory. Only the daemon knows the format.
 
 use super::age::Readable;
 use crate::exit::{Exit, Stopped, unmet};
@@ -14,7 +14,7 @@ use std::{
 
 const PROGRAM: &str = "konsuld";
 
-/// Where the daemon's program is.
+/// Where the daemon's binary is.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Konsuld {
     pub(crate) konsuld: Option<PathBuf>,
@@ -27,7 +27,7 @@ impl Konsuld {
         self.konsuld.clone().or_else(beside).unwrap_or_else(|| PathBuf::from(PROGRAM))
     }
 
-    /// Returns a command of the daemon's program. `config` is the node's configuration file [default: that of konsuld].
+    /// Returns a command of the daemon's binary. `config` is the node's configuration file [default: that of konsuld].
     pub(crate) fn command(&self, config: Option<&Path>) -> Command {
         let mut command = Command::new(self.path());
         if let Some(config) = config {
@@ -49,7 +49,7 @@ impl Konsuld {
     }
 }
 
-/// Runs the daemon's program. Returns its answer, or its error message and exit code.
+/// Runs the daemon's binary. Returns its response, or its error message and exit code.
 pub(crate) fn answer<T: DeserializeOwned>(command: &mut Command) -> anyhow::Result<T> {
     // It is in the same process group, so Ctrl-C ends both.
     let output = command.output();

@@ -1,4 +1,4 @@
-//! Archives of one cluster in a place, and the log that continues them, identified by the names of the files.
+//! Archives of one cluster in a destination, and the log that continues them, identified by the names of the files.
 
 use super::listing::{self, Segment, Shelved};
 use konsul_api::{epoch::are_rivals, time::rfc3339};
@@ -10,10 +10,10 @@ const SLACK_MS: u64 = 2 * 3600 * 1000;
 /// A side of a split cluster counts as given up if its newest file is this much older than an archive of the other side.
 const GIVEN_UP_MS: u64 = 24 * 3600 * 1000;
 
-/// The requested moment.
+/// The requested point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wanted {
-    /// The newest state that the place contains.
+    /// The newest state that the destination contains.
     Everything,
     /// The state after this log entry.
     Index(u64),
@@ -32,7 +32,7 @@ pub(crate) struct BackupIndex {
     now_ms: u64,
 }
 
-/// The segments that continue an archive up to the moment.
+/// The segments that continue an archive up to the point in time.
 #[derive(Debug)]
 pub(crate) struct Log<'k> {
     pub(crate) segments: Vec<&'k Segment>,
@@ -40,7 +40,7 @@ pub(crate) struct Log<'k> {
     end: u64,
 }
 
-/// A period without gaps, of which every moment can be restored.
+/// A period without gaps, of which every point in time can be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Span {
     pub(crate) from_ms: u64,
@@ -60,7 +60,7 @@ pub(crate) fn clusters(archives: &[Shelved]) -> Vec<&str> {
 }
 
 impl BackupIndex {
-    /// Selects the files of one cluster from those of a place.
+    /// Selects the files of one cluster from those of a destination.
     pub(crate) fn of((mut archives, mut segments): (Vec<Shelved>, Vec<Segment>), cluster: &str, now_ms: u64) -> Self {
         archives.retain(|archive| archive.cluster_id == cluster);
         segments.retain(|segment| segment.cluster_id == cluster);
@@ -74,7 +74,7 @@ impl BackupIndex {
         !self.archives.is_empty()
     }
 
-    /// Keeps only one history of the cluster. If the cluster had several at that moment, the error describes them.
+    /// Keeps only one history of the cluster. If the cluster had several at that point in time, the error describes them.
     pub(crate) fn keep_one_history(&mut self, wanted: Wanted) -> Result<(), String> {
         let Some(base) = self.bases(wanted).next() else { return Ok(()) };
         let times = listing::last_times(&self.archives, &self.segments);
@@ -96,8 +96,8 @@ impl BackupIndex {
         Err(format!("the cluster has continued separately in {}", all.join(" and ")))
     }
 
-    /// Returns the archives from which the moment can be reached, the newest first. Their names contain the time of the host that made
-    /// them, in whole seconds.
+    /// Returns the archives from which the point in time can be reached, the newest first. Their names contain the time of the host that
+    /// made them, in whole seconds.
     pub(crate) fn bases(&self, wanted: Wanted) -> impl Iterator<Item = &Shelved> {
         self.archives.iter().filter(move |archive| match wanted {
             Wanted::Everything => true,
@@ -115,7 +115,7 @@ impl BackupIndex {
             || self.segments.iter().any(|segment| is_before(segment.epoch, segment.last) && is_later(segment.until_ms))
     }
 
-    /// Returns the first archive after the moment.
+    /// Returns the first archive after the point in time.
     pub(crate) fn next(&self, wanted: Wanted) -> Option<&Shelved> {
         self.archives.iter().rev().find(|archive| match wanted {
             Wanted::Everything => false,
@@ -124,7 +124,7 @@ impl BackupIndex {
         })
     }
 
-    /// Returns the log that continues this archive, as far as the moment needs it.
+    /// Returns the log that continues this archive, as far as the point in time needs it.
     pub(crate) fn behind<'k>(&'k self, base: &Shelved, wanted: Wanted) -> Log<'k> {
         let mut log = Log { segments: Vec::new(), end: base.index };
         // A clock may have been ahead for hours. The entries after that have earlier times.
@@ -153,7 +153,7 @@ impl BackupIndex {
             let is_last = match wanted {
                 Wanted::Everything => false,
                 Wanted::Index(index) => segment.last >= index,
-                // The entries after the moment show whether a clock went back.
+                // The entries after the point in time show whether a clock went back.
                 Wanted::Time(ms) => segment.until_ms > ms.saturating_add(SLACK_MS) && Some(number) > last_early,
             };
             if is_last {
@@ -163,7 +163,8 @@ impl BackupIndex {
         log
     }
 
-    /// Returns the period of which every moment up to the newest one can be restored, or `None` if no log continues the newest archive.
+    /// Returns the period of which every point in time up to the newest one can be restored, or `None` if no log continues the newest
+    /// archive.
     pub(crate) fn span(&self) -> Option<Span> {
         let newest = self.archives.first()?;
         let end = self.behind(newest, Wanted::Everything).end;

@@ -37,7 +37,7 @@ impl Draft {
         })
     }
 
-    /// Creates a draft for a shelf, under this name.
+    /// Creates a draft for a destination, under this name.
     pub(crate) async fn of_shelf(place: &Location, name: String, output: Output) -> anyhow::Result<Self> {
         Ok(match place {
             Location::Path(dir) => {
@@ -101,7 +101,7 @@ impl Draft {
         Ok(self)
     }
 
-    /// Moves the archive to its destination, and returns that place.
+    /// Moves the archive to its destination, and returns that location.
     pub(crate) async fn finish(self) -> anyhow::Result<String> {
         match self {
             Self::File { file, path } => {

@@ -1,6 +1,6 @@
-//! A shelf contains archives in a directory or a bucket: `<cluster>/e<epoch>/base/<index>-<time>-<id>.kbs[.age]`. Beside them is the log:
-//! `log/<first>-<last>-<time>-<id>.kls[.age]`, with older segments combined in files `….kls.tgz`. The names are sufficient to list and to
-//! prune. The id is followed by a [`Stamp`].
+//! A backup destination contains archives in a directory or a bucket: `<cluster>/e<epoch>/base/<index>-<time>-<id>.kbs[.age]`. Beside them
+//! is the log: `log/<first>-<last>-<time>-<id>.kls[.age]`, with older segments combined in files `….kls.tgz`. The names are sufficient to
+//! list and to prune. The id is followed by a [`Stamp`].
 
 use super::location::Location;
 use crate::{
@@ -36,11 +36,11 @@ const MODE: u32 = 0o700;
 /// Suffix of a file with many segments. Programs that do not support bundles ignore it.
 const BUNDLE_SUFFIX: &str = ".kls.tgz";
 
-/// A log segment on the shelf.
+/// A log segment in the destination.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Segment {
     file: String,
-    /// The path below the shelf.
+    /// The path below the destination.
     #[serde(skip)]
     pub(crate) name: String,
     pub(crate) cluster_id: String,
@@ -76,7 +76,7 @@ impl Segment {
     }
 }
 
-/// Returns the path of a segment below its shelf.
+/// Returns the path of a segment below its destination.
 pub(crate) fn segment_name(facts: &SegmentFacts, encrypted: bool) -> anyhow::Result<String> {
     let SegmentFacts { id, cluster_id, epoch, first, last, until, .. } = facts;
     let time = compact(until);
@@ -108,11 +108,11 @@ fn milliseconds(time: &str) -> Option<u64> {
     u64::try_from(time.and_utc().timestamp_millis()).ok()
 }
 
-/// An archive on the shelf.
+/// An archive in the destination.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Shelved {
     pub(crate) file: String,
-    /// The path below the shelf.
+    /// The path below the destination.
     #[serde(skip)]
     pub(crate) name: String,
     pub(crate) cluster_id: String,
@@ -127,7 +127,7 @@ pub(crate) struct Shelved {
     pub(crate) day: NaiveDate,
 }
 
-/// Returns the path of an archive below its shelf.
+/// Returns the path of an archive below its destination.
 pub(crate) fn name(facts: &ArchiveFacts, encrypted: bool) -> anyhow::Result<String> {
     let time = compact(&facts.created);
     let id = facts.id.get(..8).context("the archive has no id")?;
@@ -191,8 +191,8 @@ fn make_below(top: &Path, dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns the user and the group that own a place, if this program runs as root and they are others. The service of that user has to be
-/// able to read and remove the files that root writes there.
+/// Returns the user and the group that own a destination, if this program runs as root and they are others. The service of that user has to
+/// be able to read and remove the files that root writes there.
 pub(crate) fn foreign_owner(top: &Path) -> io::Result<Option<(u32, u32)>> {
     let found = fs::metadata(top)?;
     Ok((geteuid().is_root() && found.uid() != 0).then(|| (found.uid(), found.gid())))
@@ -209,7 +209,7 @@ impl Shelved {
         self.name.contains(BEFORE_ROLLBACK)
     }
 
-    /// Returns the place of the archive itself.
+    /// Returns the location of the archive itself.
     pub(crate) fn place(&self) -> anyhow::Result<Location> {
         self.file.parse().map_err(anyhow::Error::msg)
     }
@@ -223,7 +223,7 @@ async fn everything(place: &Location, output: Output) -> anyhow::Result<Vec<(Str
     })
 }
 
-/// Returns all files of a place: the archives by cluster, the newest first, and the segments in the order of the log.
+/// Returns all files of a destination: the archives by cluster, the newest first, and the segments in the order of the log.
 pub(crate) async fn all(place: &Location, output: Output) -> anyhow::Result<(Vec<Shelved>, Vec<Segment>)> {
     Ok(sorted(place, everything(place, output).await?))
 }
@@ -266,7 +266,7 @@ pub(crate) async fn archives(place: &Location, output: Output) -> anyhow::Result
     Ok(all(place, output).await?.0)
 }
 
-/// Returns name and size of every file of a shelf.
+/// Returns name and size of every file of a destination.
 fn files(dir: &Path, output: Output) -> anyhow::Result<Vec<(String, u64)>> {
     let mut found = Vec::new();
     for cluster in entries(dir)?.into_iter().filter(|path| path.is_dir() && !path.ends_with("lost+found")) {
@@ -366,7 +366,7 @@ mod tests {
             (CLUSTER, "../../x", "1b2c3d4e5f"),
             (CLUSTER, "2026-11-29T20:46:44.123Z", "/../../x"),
         ] {
-            let error = name(&facts(cluster_id, created, id), false).expect_err("it leaves the shelf").to_string();
+            let error = name(&facts(cluster_id, created, id), false).expect_err("it leaves the destination").to_string();
             assert!(error.contains("nothing was saved"), "{error}");
         }
     }

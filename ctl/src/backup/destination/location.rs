@@ -1,4 +1,4 @@
-//! Places of archives: a path on this host, or a bucket of an object store.
+//! Locations of archives: a path on this host, or a bucket of an object store.
 
 use crate::{
     backup::archive::{
@@ -18,9 +18,9 @@ use std::{
     str::FromStr,
 };
 
-/// The default place of backups. The services of the packages use it, too.
+/// The default backup destination. The services of the packages use it, too.
 pub(crate) const DEFAULT_PLACE: &str = DEFAULT_DESTINATION;
-/// The default place of earlier versions. Hosts that have this directory still use it.
+/// The default destination of earlier versions. Hosts that have this directory still use it.
 const FORMER_PLACE: &str = "/var/backups/konsul";
 
 /// Number of concurrent requests for small objects.
@@ -36,7 +36,7 @@ pub(crate) enum Location {
 }
 
 impl Location {
-    /// Returns the place that commands use if none is specified: the backup destination of the services.
+    /// Returns the destination that commands use if none is specified: the backup destination of the services.
     pub(crate) fn usual() -> Self {
         let former = Path::new(FORMER_PLACE);
         let default = || Self::Path(if former.is_dir() { former.to_owned() } else { DEFAULT_PLACE.into() });
@@ -132,7 +132,7 @@ impl fmt::Display for Location {
 }
 
 impl Location {
-    /// Describes the place of the file with this name.
+    /// Describes the location of the file with this name.
     pub(crate) fn below(&self, name: &str) -> String {
         match self {
             Self::Path(dir) => dir.join(name).display().to_string(),
@@ -140,12 +140,12 @@ impl Location {
         }
     }
 
-    /// Returns whether all nodes share the content of the place.
+    /// Returns whether all nodes share the content of the destination.
     pub(crate) fn is_shared(&self) -> bool {
         self.path().is_none()
     }
 
-    /// Returns whether this is a place of archives, and not an archive.
+    /// Returns whether this is a backup destination, and not an archive.
     pub(crate) async fn is_directory(&self, context: &Context) -> anyhow::Result<bool> {
         match self {
             Self::Path(path) => Ok(path.is_dir()),
@@ -155,7 +155,7 @@ impl Location {
         }
     }
 
-    /// Returns the archive in this place, and fetches it first if it is in a bucket.
+    /// Returns the archive in this location, and fetches it first if it is in a bucket.
     pub(crate) async fn fetch(&self, context: &Context) -> anyhow::Result<Readable> {
         match self {
             Self::Path(path) => Readable::open(path),
@@ -166,7 +166,7 @@ impl Location {
         }
     }
 
-    /// Reads small files below this place in the order of their arrival, and passes each to `keep` with its position in `names`.
+    /// Reads small files below this location in the order of their arrival, and passes each to `keep` with its position in `names`.
     pub(crate) async fn fetch_each(
         &self,
         names: &[&str],

@@ -1,4 +1,4 @@
-//! Limits the size of the kept log: old segments are bundled or removed, and the disk of a node is never filled.
+//! Limits the size of the archived log: old segments are bundled or removed, and the disk of a node is never filled.
 
 use super::{
     draft::Draft,
@@ -42,7 +42,7 @@ pub(crate) struct Bounds {
 /// What happens to old log if the disk of a node is nearly full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OldLog {
-    /// The log is limited, so the oldest part of it makes room for newer log and archives.
+    /// The log is limited, so the oldest part of it frees space for newer log and archives.
     Removable,
     /// An operator keeps the whole log. Only an operator decides what to delete.
     Kept,
@@ -157,7 +157,7 @@ fn doubled(segments: &[Segment]) -> impl Iterator<Item = &Segment> {
     segments.iter().filter(is_doubled)
 }
 
-/// Removes and bundles old segments of a place.
+/// Removes and bundles old segments of a destination.
 pub(crate) async fn run(place: &Location, bounds: Bounds, context: &Context) -> anyhow::Result<()> {
     let output = context.output;
     let segments = listing::segments(place, output).await?;
@@ -321,7 +321,7 @@ mod tests {
         let output = Output::new(false);
         let left = async || listing::segments(&place, output).await.expect("list").len();
         assert_eq!(Bounds::default().old_log(), OldLog::of_options("--every 2s"));
-        // No disk has room for this many bytes.
+        // No disk has space for this many bytes.
         let error = make_room(&place, u64::MAX, OldLog::Kept, output).await.expect_err("no room").to_string();
         assert_eq!(left().await, 3, "{error}");
         assert!(error.contains("Free space") && error.contains("KONSUL_ARCHIVE_KEEP=--keep-days"), "{error}");

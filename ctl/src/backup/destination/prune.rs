@@ -1,4 +1,4 @@
-//! Removes old archives from a shelf.
+//! Removes old archives from a destination.
 
 use super::{
     listing::{self, Shelved},

@@ -26,9 +26,9 @@ use tokio::time;
 
 /// Timeout of a connection attempt, for example to the address of instance metadata outside of EC2.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
-/// Timeout of one request, including its body and answer.
+/// Timeout of one request, including its body and response.
 const REQUEST_MAX: Duration = Duration::from_secs(300);
-/// Maximum size of an answer, larger than any that is requested.
+/// Maximum size of a response, larger than any that is requested.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Clone)]
@@ -61,7 +61,7 @@ impl HttpService for Service {
         match answer {
             Ok((head, body)) => {
                 if let Some(what) = Unsupported::of(head.status, &body) {
-                    // Returned as an answer, it would be retried, like every status of 500 or above.
+                    // Returned as a response, it would be retried, like every status of 500 or above.
                     return Err(HttpError::new(HttpErrorKind::Unknown, what));
                 }
                 if head.status.is_server_error() || head.status == StatusCode::TOO_MANY_REQUESTS {
@@ -123,7 +123,7 @@ impl Service {
         Ok((head, body))
     }
 
-    /// Returns the TLS configuration, which trusts the certificate authorities of this system.
+    /// Returns the TLS configuration, which trusts the CAs of this system.
     fn tls(&self) -> Result<Arc<ClientConfig>, String> {
         if let Some(tls) = self.tls.get() {
             return Ok(tls.clone());

@@ -172,7 +172,7 @@ impl Bucket {
                 style = next;
                 continue;
             }
-            // If an answer was lost, the write is sent again. Then the object already exists, or its upload has already ended.
+            // If a response was lost, the write is sent again. Then the object already exists, or its upload has already ended.
             let may_be_ours =
                 matches!(error, object_store::Error::AlreadyExists { .. } | object_store::Error::NotFound { .. });
             let held = if may_be_ours { self.held(&key, &file, length).await? } else { Held::Other };
