@@ -26,7 +26,7 @@ use hyper::{
     header::{self, HeaderValue},
 };
 use indicatif::ProgressBar;
-use konsul_api::{cluster::ErrorAnswer, error::innermost, headers, number::to_u64, sync::lock};
+use konsul_api::{cluster::ErrorResponse, error::innermost, headers, number::to_u64, sync::lock};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
     collections::HashMap,
@@ -504,7 +504,7 @@ impl Answer<'_> {
 
     /// Returns whether the response omits entries that the client's token may not read.
     pub(crate) fn is_shortened(&self) -> bool {
-        self.header(headers::SHORTENED) == Some("true")
+        self.header(headers::FILTERED_BY_ACLS) == Some("true")
     }
 
     /// Fails if the response omits entries that the client's token may not read. For commands that act on missing entries.
@@ -566,13 +566,13 @@ impl Answer<'_> {
         let (call, status) = (self.call.clone(), self.status);
         let moved = self.head.headers.get(header::LOCATION).and_then(|l| l.to_str().ok()).map(str::to_owned);
         let (client, at) = (self.client, self.connection.server);
-        let missing = self.header(headers::MISSING).map(str::to_owned);
+        let missing = self.header(headers::MISSING_PERMISSION).map(str::to_owned);
         let bytes = match self.bytes().await {
             Ok(bytes) => bytes,
             Err(e) => return e,
         };
         let text = match serde_json::from_slice(&bytes) {
-            Ok(ErrorAnswer { error }) => error,
+            Ok(ErrorResponse { error }) => error,
             Err(_) if status == StatusCode::NOT_FOUND && client.is_consul(at).await => {
                 return ClientError::Consul { server: call.server, source_of: client.source, is_refused: false };
             }

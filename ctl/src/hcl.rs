@@ -1,7 +1,7 @@
 //! Reads the values of Consul's configuration and policies, in HCL 1 or JSON. Errors never quote the text, which may have secrets.
 
 use anyhow::anyhow;
-use konsul_api::hcl::{self, Dialect, Kind, Mistake};
+use konsul_api::hcl::{self, Dialect, Kind, SyntaxError};
 use serde_json::{Map, Value as Json};
 
 /// The fields of an object in their order. A name may occur twice.
@@ -126,7 +126,7 @@ pub(crate) fn with_line_feeds(text: String) -> String {
 
 pub(crate) fn parse(text: &str) -> anyhow::Result<Members> {
     let fields = hcl::parse(text, Dialect::Configuration).map(without_places);
-    fields.map_err(|Mistake { at, why }| anyhow!("line {}: {why}", text[..at].matches('\n').count() + 1))
+    fields.map_err(|SyntaxError { at, why }| anyhow!("line {}: {why}", text[..at].matches('\n').count() + 1))
 }
 
 fn without_places(fields: Vec<(String, hcl::Value)>) -> Members {

@@ -96,7 +96,7 @@ fn without_node(args: &Args) -> ExitCode {
         Err(error) => return failed(&error, BAD_CONFIG),
     };
     for warning in warnings {
-        telemetry::tell(&format!("warning: {warning}"));
+        telemetry::print_early(&format!("warning: {warning}"));
     }
     match io::stdout().write_all(text.as_bytes()).and_then(|()| io::stdout().flush()) {
         // A reader that closes the pipe early, such as `head`, has all the output that it needs.
@@ -200,6 +200,6 @@ fn start_again(stop: &CancellationToken) -> ExitCode {
 
 /// Prints an error with all its causes.
 fn failed(error: &(dyn Error + 'static), code: u8) -> ExitCode {
-    telemetry::tell(&telemetry::chain(error));
+    telemetry::print_early(&telemetry::chain(error));
     ExitCode::from(code)
 }

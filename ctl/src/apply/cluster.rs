@@ -14,7 +14,7 @@ use crate::{
 use anyhow::bail;
 use futures_util::future::try_join_all;
 use konsul_api::{
-    acl::{Authorization, Mode, ModeAnswer},
+    acl::{Authorization, Mode, ModeResponse},
     history::{ChangeKind, History, KeyChange},
     kv::KvEntry,
     text,
@@ -73,7 +73,7 @@ pub(crate) async fn changes(steps: &[Step], context: &Context) -> anyhow::Result
 /// Fails if the client lacks a permission for one of these steps, before the first of them is applied.
 pub(crate) async fn check_rights(steps: &[Step], context: &Context) -> anyhow::Result<()> {
     // Otherwise, the server refuses nothing for lack of a permission.
-    if context.client.get::<ModeAnswer>("/v1/acl/mode").await?.mode != Mode::On {
+    if context.client.get::<ModeResponse>("/v1/acl/mode").await?.mode != Mode::On {
         return Ok(());
     }
     let question = |step: &Step| match step.key() {
@@ -94,7 +94,7 @@ async fn require(rights: &[Authorization], context: &Context) -> anyhow::Result<
         let request = ApiRequest::post("/v1/internal/acl/authorize").json(&questions)?;
         let answers: Vec<Authorization> = context.client.json(&request).await?;
         if let Some(missing) = answers.iter().find(|answer| !answer.allow) {
-            let name = text::shown_name(missing.segment.as_bytes());
+            let name = text::escape_name(missing.segment.as_bytes());
             bail!("the token lacks the permission {}:{} {name}", missing.resource, missing.access);
         }
     }

@@ -118,7 +118,7 @@ impl Folder {
         let single = self.single_keys().count();
         let shown = |prefix: &String| match prefix.as_bytes() {
             [] => "all keys".to_owned(),
-            prefix => text::shown_name(prefix),
+            prefix => text::escape_name(prefix),
         };
         let mut parts: Vec<String> = self.scope.prefixes().iter().take(NAMED_MAX).map(shown).collect();
         let others = self.scope.prefixes().len() - parts.len();
@@ -353,7 +353,7 @@ mod tests {
     }
 
     fn names(folder: &Folder) -> Vec<String> {
-        folder.keys.keys().map(|key| text::shown_name(key)).collect()
+        folder.keys.keys().map(|key| text::escape_name(key)).collect()
     }
 
     #[test]

@@ -10,7 +10,7 @@ pub(crate) mod validate;
 
 use crate::{client::ClientError, context::Context, exit::usage};
 use directory::{Folder, LeftOut};
-use konsul_api::acl::{Mode, ModeAnswer};
+use konsul_api::acl::{Mode, ModeResponse};
 use plan::Step;
 use validate::Validator;
 
@@ -59,7 +59,7 @@ pub(crate) async fn read_folder(dir: &std::path::Path, is_literal: bool, context
             dir.display()
         )));
     }
-    if !folder.rights.is_empty() && context.client.get::<ModeAnswer>("/v1/acl/mode").await?.mode == Mode::Off {
+    if !folder.rights.is_empty() && context.client.get::<ModeResponse>("/v1/acl/mode").await?.mode == Mode::Off {
         context.output.note(
             "access control is off, so policies and roles are left out; `sudo konsulctl acl enable --watch` begins with it",
         );

@@ -21,7 +21,7 @@ use super::{
 use crate::{context::Context, exit::Exit, file::Scratch, interrupt::Stop};
 use anyhow::Context as _;
 use konsul_api::{
-    archive::{BackupKind, SegmentFacts},
+    archive::{BackupKind, SegmentInfo},
     cluster::ClusterStatus,
 };
 use std::{
@@ -64,7 +64,7 @@ pub(crate) struct Follow {
 struct NotItsTurn(String);
 
 struct Waiting {
-    facts: SegmentFacts,
+    facts: SegmentInfo,
     file: Scratch,
     /// Whether it continues a segment, and not an archive.
     continues: bool,

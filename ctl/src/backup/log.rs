@@ -2,7 +2,7 @@
 
 use crate::{client::ApiRequest, context::Context, duration, exit::unmet, file::Scratch, path::Path};
 use anyhow::Context as _;
-use konsul_api::archive::{SEGMENT, SegmentFacts};
+use konsul_api::archive::{SEGMENT_HEADER, SegmentInfo};
 use std::time::Duration;
 
 /// Maximum time until a node closes a segment.
@@ -20,7 +20,7 @@ pub(crate) struct Position {
 
 /// The response of the node.
 pub(crate) enum Next {
-    Segment(Box<SegmentFacts>, Scratch),
+    Segment(Box<SegmentInfo>, Scratch),
     /// No entries were written after the position.
     Nothing,
     /// The node no longer has these entries, or the cluster was recovered by force in the meantime.
@@ -28,7 +28,7 @@ pub(crate) enum Next {
 }
 
 impl Position {
-    pub(crate) fn behind(facts: &SegmentFacts) -> Self {
+    pub(crate) fn behind(facts: &SegmentInfo) -> Self {
         Self { index: facts.last, epoch: facts.epoch, previous: facts.id.clone() }
     }
 
@@ -52,11 +52,11 @@ impl Position {
             _ if !answer.status.is_success() => return Err(answer.into_error().await.into()),
             _ => {}
         }
-        let Some(told) = answer.header(SEGMENT).map(str::to_owned) else {
+        let Some(told) = answer.header(SEGMENT_HEADER).map(str::to_owned) else {
             answer.bytes().await?;
             return Ok(Next::Nothing);
         };
-        let facts: SegmentFacts =
+        let facts: SegmentInfo =
             serde_json::from_str(&told).context("the response names a segment in an unknown form")?;
         let mut file = Scratch::create()?;
         while let Some(chunk) = answer.chunk().await? {

@@ -25,7 +25,7 @@ use crate::{
 };
 use anyhow::Context as _;
 use konsul_api::{
-    archive::{BackupDone, LOG_ENDS, ReplayAnswer, SegmentFacts},
+    archive::{CompletedBackup, LOG_END_MESSAGE, ReplayResponse, SegmentInfo},
     cluster::{ClusterStatus, Member},
     number::to_u64,
     time::rfc3339,
@@ -66,7 +66,7 @@ impl<'s> Source<'s> {
 /// The state at that point in time as an archive. Its files are deleted when this value is dropped.
 pub(crate) struct RestoredState {
     pub(crate) archive: Readable,
-    pub(crate) answer: ReplayAnswer,
+    pub(crate) answer: ReplayResponse,
     pub(crate) base: String,
     pub(crate) segments: usize,
     /// `None` also if the user has chosen the cluster.
@@ -166,7 +166,7 @@ pub(crate) struct ClusterFacts {
     /// The names of the other members. That of the leader says so.
     pub(crate) others: Vec<String>,
     /// The newest backup that was reported to the cluster.
-    pub(crate) saved: Option<BackupDone>,
+    pub(crate) saved: Option<CompletedBackup>,
     /// The last log entry that the cluster has applied, or `None` if no leader confirms it.
     pub(crate) applied: Option<u64>,
 }
@@ -314,7 +314,7 @@ impl Search<'_> {
     }
 
     /// Lets the daemon's binary decide whether the point in time is certain, and restore it.
-    fn replayed(&self, archive: &Readable, dir: &Path, out: &Path) -> anyhow::Result<ReplayAnswer> {
+    fn replayed(&self, archive: &Readable, dir: &Path, out: &Path) -> anyhow::Result<ReplayResponse> {
         let mut command = self.source.konsuld.archive("replay", archive)?;
         command.arg("--segments").arg(dir).arg("--out").arg(out);
         let (to_time_ms, to_index) = match self.wanted {
@@ -422,12 +422,12 @@ fn elsewhere(place: &Location, present: Option<&ClusterFacts>) -> String {
 /// Returns the last entry of a log that ends before the point in time.
 fn end_of_log(error: &anyhow::Error) -> Option<u64> {
     let Stopped { text, .. } = error.downcast_ref::<Stopped>()?;
-    let (_, rest) = text.split_once(LOG_ENDS)?;
+    let (_, rest) = text.split_once(LOG_END_MESSAGE)?;
     rest.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
 }
 
 /// Adds a segment of the node, and removes the unusable segments that end after `from`.
-fn replace(dir: &Path, from: u64, facts: &SegmentFacts, file: &Scratch) -> anyhow::Result<()> {
+fn replace(dir: &Path, from: u64, facts: &SegmentInfo, file: &Scratch) -> anyhow::Result<()> {
     const NODE: &str = "node-";
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
@@ -455,7 +455,7 @@ fn named(error: anyhow::Error, file: &str) -> anyhow::Error {
 
 impl RestoredState {
     pub(crate) fn in_words(&self) -> String {
-        let ReplayAnswer { archive, time, beyond } = &self.answer;
+        let ReplayResponse { archive, time, beyond } = &self.answer;
         // The end of the archived log does not show that the cluster had no later entries.
         let omitted = if *beyond == 0 { String::new() } else { format!(" {beyond} later log entries are omitted.") };
         format!(

@@ -12,7 +12,7 @@ use crate::{
     path,
 };
 use anyhow::Context as _;
-use konsul_api::archive::RestoreAnswer;
+use konsul_api::archive::RestoreResponse;
 use serde::{Serialize, de::DeserializeOwned};
 use std::path::Path;
 
@@ -39,7 +39,7 @@ impl How {
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub(crate) enum Restored {
-    Konsul(Box<RestoreAnswer>),
+    Konsul(Box<RestoreResponse>),
     Consul(consul::Archive),
 }
 
@@ -66,8 +66,8 @@ pub(crate) async fn send_whole(
     how: How,
     konsuld: &Konsuld,
     context: &Context,
-) -> anyhow::Result<RestoreAnswer> {
-    let mut answer: RestoreAnswer = send(ARCHIVE.into(), archive, how, context).await?;
+) -> anyhow::Result<RestoreResponse> {
+    let mut answer: RestoreResponse = send(ARCHIVE.into(), archive, how, context).await?;
     if answer.datacenter.is_empty() {
         let add_names = async {
             answer.archive.maker.datacenter = konsuld.inspect(archive)?.maker.datacenter;

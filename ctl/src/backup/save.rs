@@ -31,7 +31,7 @@ use crate::{
 };
 use anyhow::Context as _;
 use konsul_api::{
-    archive::{ARCHIVE, ArchiveFacts, BackupKind, BackupReport},
+    archive::{ARCHIVE_HEADER, ArchiveInfo, BackupKind, BackupReport},
     number::to_u64,
     time::millis,
 };
@@ -77,7 +77,7 @@ pub(crate) struct Saved {
     #[serde(skip)]
     pub(crate) is_stdout: bool,
     #[serde(flatten)]
-    pub(crate) archive: ArchiveFacts,
+    pub(crate) archive: ArchiveInfo,
 }
 
 impl Save {
@@ -187,7 +187,7 @@ async fn attempt(save: &Save, context: &Context) -> anyhow::Result<Outcome<Saved
 }
 
 /// Requests an archive. Returns the response, and its description of the archive.
-async fn request<'c>(save: &Save, context: &'c Context) -> anyhow::Result<(Answer<'c>, ArchiveFacts)> {
+async fn request<'c>(save: &Save, context: &'c Context) -> anyhow::Result<(Answer<'c>, ArchiveInfo)> {
     let request = ApiRequest::get(path::Path::new("/v1/cluster/archive").flag("stale", save.stale)).patient(PATIENCE);
     let answer = context.client.ask(&request).await;
     let remedy = match save.stale {
@@ -196,9 +196,9 @@ async fn request<'c>(save: &Save, context: &'c Context) -> anyhow::Result<(Answe
     };
     let answer = answer.map_err(|error| leaderless(error, remedy))?;
     let told = answer
-        .header(ARCHIVE)
+        .header(ARCHIVE_HEADER)
         .context("the response does not describe an archive; is this a Konsul server of the same version?")?;
-    let facts: ArchiveFacts =
+    let facts: ArchiveInfo =
         serde_json::from_str(told).context("the response describes an archive in an unknown form")?;
     Ok((answer, facts))
 }
@@ -269,7 +269,7 @@ async fn receive(
     draft: &mut Draft,
     recipients: &Recipients,
     mut copy: Option<&mut Scratch>,
-    facts: &ArchiveFacts,
+    facts: &ArchiveInfo,
     context: &Context,
 ) -> anyhow::Result<()> {
     let bar = context.output.progress(Some(facts.bytes));
@@ -304,7 +304,7 @@ pub(crate) fn leaderless(error: ClientError, remedy: &str) -> anyhow::Error {
 }
 
 /// Checks that the bytes are those of the archive that the server made.
-fn compare(came: Checksum, facts: &ArchiveFacts) -> anyhow::Result<()> {
+fn compare(came: Checksum, facts: &ArchiveInfo) -> anyhow::Result<()> {
     let bytes = came.bytes();
     let sum = came.into_hex();
     if bytes != facts.bytes || sum != facts.sha256 {

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{context::Context, exit::unmet};
 use anyhow::Context as _;
-use konsul_api::archive::{ArchiveFacts, BackupDestination, BackupKind, BackupReport, VerifyAnswer};
+use konsul_api::archive::{ArchiveInfo, BackupDestination, BackupKind, BackupReport, VerifyResponse};
 use std::path::{Path, PathBuf};
 
 /// The options of `konsulctl snapshot verify`, whose help explains them.
@@ -26,7 +26,7 @@ pub(crate) struct Verify {
 }
 
 /// Restores the archive as a test. With `--report`, the node counts a failure.
-pub(crate) async fn archive(verify: &Verify, context: &Context) -> anyhow::Result<VerifyAnswer> {
+pub(crate) async fn archive(verify: &Verify, context: &Context) -> anyhow::Result<VerifyResponse> {
     let done = attempt(verify, context).await;
     if done.is_err() && verify.report {
         report::tell_failure(BackupKind::Verified, None, context).await;
@@ -34,7 +34,7 @@ pub(crate) async fn archive(verify: &Verify, context: &Context) -> anyhow::Resul
     done
 }
 
-async fn attempt(verify: &Verify, context: &Context) -> anyhow::Result<VerifyAnswer> {
+async fn attempt(verify: &Verify, context: &Context) -> anyhow::Result<VerifyResponse> {
     let file = verify.file.as_ref().context("the command line specifies nothing to verify")?;
     let stored = file.fetch(context).await?;
     let is_encrypted = stored.format().is_err();
@@ -46,7 +46,7 @@ async fn attempt(verify: &Verify, context: &Context) -> anyhow::Result<VerifyAns
 }
 
 /// Returns the report of a successful test.
-pub(crate) fn report_of(archive: &ArchiveFacts, took_ms: u64, place: &Location, is_encrypted: bool) -> BackupReport {
+pub(crate) fn report_of(archive: &ArchiveInfo, took_ms: u64, place: &Location, is_encrypted: bool) -> BackupReport {
     // An encrypted file does not name its recipients.
     let encryption = if is_encrypted { BackupDestination::UNKNOWN_RECIPIENTS } else { "" }.to_owned();
     BackupReport {
@@ -60,7 +60,11 @@ pub(crate) fn report_of(archive: &ArchiveFacts, took_ms: u64, place: &Location, 
 }
 
 /// Performs the test restore.
-pub(crate) fn on_trial(archive: &Readable, scratch: Option<&Path>, konsuld: &Konsuld) -> anyhow::Result<VerifyAnswer> {
+pub(crate) fn on_trial(
+    archive: &Readable,
+    scratch: Option<&Path>,
+    konsuld: &Konsuld,
+) -> anyhow::Result<VerifyResponse> {
     if archive.format()? == Format::Consul {
         let text = "it is in Consul's format, which contains no digest; `snapshot inspect` verifies its checksums";
         return Err(unmet(text));

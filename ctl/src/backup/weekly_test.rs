@@ -14,19 +14,19 @@ use super::{
 };
 use crate::{backup_conf::BackupConf, context::Context};
 use anyhow::Context as _;
-use konsul_api::archive::{ArchiveFacts, BackupReport, RestorablePeriod, VerifyAnswer};
+use konsul_api::archive::{ArchiveInfo, BackupReport, RestorablePeriod, VerifyResponse};
 use serde::Serialize;
 
 /// The archive that was restored.
 #[derive(Serialize)]
 #[serde(untagged)]
 pub(crate) enum Trial {
-    Newest(VerifyAnswer),
+    Newest(VerifyResponse),
     /// It has the fields of the other variant, too.
     New {
         #[serde(flatten)]
         saved: Box<Saved>,
-        archive: ArchiveFacts,
+        archive: ArchiveInfo,
         took_ms: u64,
     },
 }
@@ -63,7 +63,7 @@ pub(crate) async fn attempt(
         }
     };
     if verify.report {
-        let (Trial::Newest(VerifyAnswer { archive, took_ms, .. }) | Trial::New { archive, took_ms, .. }) = &trial;
+        let (Trial::Newest(VerifyResponse { archive, took_ms, .. }) | Trial::New { archive, took_ms, .. }) = &trial;
         let done = BackupReport {
             on_shelf: !place.is_extra(),
             restorable: Some(restorable.clone()),
@@ -80,7 +80,7 @@ async fn restore_newest(
     place: &Location,
     inventory: &Inventory,
     context: &Context,
-) -> anyhow::Result<Option<VerifyAnswer>> {
+) -> anyhow::Result<Option<VerifyResponse>> {
     let is_keyless = !verify.identity.is_given() && !Recipients::configured(&BackupConf::read()).is_nobody();
     if is_keyless && !place.is_extra() {
         return Ok(None);
@@ -91,7 +91,7 @@ async fn restore_newest(
     };
     let verified = verify::on_trial(&archive, verify.scratch.as_deref(), &verify.konsuld);
     let verified = verified.with_context(|| format!("test {}", inventory.newest.file))?;
-    let ArchiveFacts { cluster_id, epoch, .. } = &verified.archive;
+    let ArchiveInfo { cluster_id, epoch, .. } = &verified.archive;
     if listing::segments(place, context.output).await?.iter().any(|segment| segment.cluster_id == *cluster_id) {
         let newest = Moment { of_cluster: Some(cluster_id.clone()), of_epoch: Some(*epoch), ..Moment::default() };
         let source = Source { has_node: false, ..Source::of(place, &verify.identity, &verify.konsuld) };

@@ -7,7 +7,7 @@ use crate::{
     exit::{Exit, Stopped},
     output::{self, Word, yes_no},
 };
-use konsul_api::ca::{CaAuthority, CaRotation, CaStatus};
+use konsul_api::ca::{CaInfo, CaRotation, CaStatus};
 use konsul_api::join_token::{JoinTokenInfo, JoinTokenRevoked};
 use konsul_api::number::to_u64;
 use serde::Serialize;
@@ -96,7 +96,7 @@ async fn revoke_join_tokens(context: &Context) -> anyhow::Result<Vec<String>> {
 }
 
 /// Waits until the cluster trusts only one CA, which has at least this number.
-async fn settled_authority(number_min: u64, context: &Context) -> anyhow::Result<CaAuthority> {
+async fn settled_authority(number_min: u64, context: &Context) -> anyhow::Result<CaInfo> {
     let _busy = context.output.busy("waiting until all servers use the new CA".to_owned());
     let end = Instant::now() + ROTATION_TIMEOUT;
     loop {
@@ -117,7 +117,7 @@ async fn settled_authority(number_min: u64, context: &Context) -> anyhow::Result
 }
 
 fn in_words(status: &CaStatus) -> String {
-    let row = |a: &CaAuthority| {
+    let row = |a: &CaInfo| {
         output::row(&[&a.number, &Word(a.stage), &a.not_after, &a.sealing_key, &yes_no(a.can_sign), &a.fingerprint])
     };
     let columns = ["CA", "STAGE", "VALID UNTIL", "SEALING KEY", "CAN SIGN HERE", "FINGERPRINT"];

@@ -14,7 +14,7 @@ use hyper::StatusCode;
 use konsul_api::{
     cluster::{ClusterStatus, Leader},
     problems::{ProblemKind, Problems, Reason},
-    text::shown_name,
+    text::escape_name,
 };
 use serde::Serialize;
 use std::{
@@ -228,7 +228,7 @@ async fn voters(client: &Client) -> Option<Finding> {
     // Without the permission to read it, or while the health has just changed, only autopilot knows more.
     let runbook = of_servers.as_ref().and_then(|found| found.reason).unwrap_or(Reason::MemberUnhealthy).runbook();
     let what = of_servers
-        .map_or_else(|| "a server is not healthy".to_owned(), |found| shown_name(found.explanation.title.as_bytes()));
+        .map_or_else(|| "a server is not healthy".to_owned(), |found| escape_name(found.explanation.title.as_bytes()));
     Some(bad(format!("{what}; see `konsulctl autopilot state` and runbooks/{runbook}")))
 }
 

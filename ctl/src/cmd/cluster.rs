@@ -21,8 +21,8 @@ use crate::{
 };
 use konsul_api::{
     cluster::{
-        ClusterStatus, DigestAnswer, EnteredAnswer, JoinClusterRequest, Leader, Member, MemberState, NodeStatus, Role,
-        SnapshotAnswer, TransferAnswer, TransferRequest,
+        ClusterStatus, DigestResponse, JoinClusterRequest, JoinedResponse, Leader, Member, MemberState, NodeStatus,
+        Role, SnapshotResponse, TransferRequest, TransferResponse,
     },
     number::majority,
     token::Token,
@@ -226,7 +226,7 @@ pub(crate) async fn run(cluster: Cluster, context: &Context) -> anyhow::Result<E
         Cluster::Move(args) => membership::move_votes(&args, context).await,
         Cluster::Digest { index } => {
             let path = Path::new("/v1/cluster/digest").with_some("index", index);
-            let text = |answer: &DigestAnswer| format!("{} at index {}", answer.digest, answer.index);
+            let text = |answer: &DigestResponse| format!("{} at index {}", answer.digest, answer.index);
             context.show(&ApiRequest::get(path), text).await
         }
         Cluster::Compare => compare::run(context).await,
@@ -238,7 +238,7 @@ pub(crate) async fn run(cluster: Cluster, context: &Context) -> anyhow::Result<E
 
 async fn init(context: &Context) -> anyhow::Result<Exit> {
     let request = ApiRequest::post("/v1/cluster/init").patient(ENTER);
-    let text = |entered: &EnteredAnswer| {
+    let text = |entered: &JoinedResponse| {
         let sudo = server::sudo();
         format!(
             "Cluster {} is formed; {} is its first member.\n\nTo add a node, here:       {sudo}konsulctl cluster generate-token\n\
@@ -253,7 +253,7 @@ async fn join(token: &str, via: Vec<String>, context: &Context) -> anyhow::Resul
     // A malformed token is rejected here, without a request.
     let token = Token::parse(token)?.render();
     let request = ApiRequest::post("/v1/cluster/join").json(&JoinClusterRequest { token, via })?.patient(ENTER);
-    let text = |entered: &EnteredAnswer| {
+    let text = |entered: &JoinedResponse| {
         if entered.restarts {
             return format!(
                 "{} leaves its present cluster, starts again and joins with the token; `konsulctl cluster status` shows its \
@@ -439,7 +439,7 @@ async fn leader(context: &Context) -> anyhow::Result<Exit> {
     })
 }
 
-fn snapshot(answer: &SnapshotAnswer) -> String {
+fn snapshot(answer: &SnapshotResponse) -> String {
     output::fields(&[
         ("Index", answer.index.to_string()),
         ("Term", answer.term.to_string()),
@@ -451,7 +451,7 @@ fn snapshot(answer: &SnapshotAnswer) -> String {
 async fn transfer(to: Option<String>, context: &Context) -> anyhow::Result<Exit> {
     let request = ApiRequest::put("/v1/cluster/transfer-leadership");
     let request = if to.is_some() { request.json(&TransferRequest { to })? } else { request };
-    let text = |answer: &TransferAnswer| {
+    let text = |answer: &TransferResponse| {
         format!("{} leads instead of {}, after {} ms", answer.to.name, answer.from.name, answer.took_ms)
     };
     context.show(&request, text).await

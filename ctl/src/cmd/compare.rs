@@ -6,7 +6,7 @@ use crate::{
     exit::Exit,
     output::{self, yes_no},
 };
-use konsul_api::cluster::{CompareAnswer, ComparedMember};
+use konsul_api::cluster::{CompareResponse, ComparedMember};
 use std::time::Duration;
 
 /// Timeout: a member may first have to apply a part of the log, and then has to read its whole state.
@@ -18,21 +18,21 @@ pub(crate) async fn run(context: &Context) -> anyhow::Result<Exit> {
     Ok(if is_sound(&answer) { Exit::Done } else { Exit::Failed })
 }
 
-pub(crate) async fn ask(context: &Context) -> anyhow::Result<CompareAnswer> {
+pub(crate) async fn ask(context: &Context) -> anyhow::Result<CompareResponse> {
     let request = ApiRequest::post("/v1/cluster/compare").patient(COMPARE);
     Ok(context.client.json(&request).await?)
 }
 
 /// Returns whether all members are known to hold the same state.
-pub(crate) fn is_sound(answer: &CompareAnswer) -> bool {
+pub(crate) fn is_sound(answer: &CompareResponse) -> bool {
     answer.same && answer.members.iter().all(|member| !member.fenced && member.digest.is_some())
 }
 
-pub(crate) fn in_words(answer: &CompareAnswer) -> String {
+pub(crate) fn in_words(answer: &CompareResponse) -> String {
     format!("{}\n\n{}", verdict(answer), members(answer))
 }
 
-fn verdict(answer: &CompareAnswer) -> String {
+fn verdict(answer: &CompareResponse) -> String {
     let known = answer.members.iter().filter(|member| member.digest.is_some()).count();
     let (index, all) = (answer.index, answer.members.len());
     match (answer.same, &answer.agreed) {
@@ -50,7 +50,7 @@ fn verdict(answer: &CompareAnswer) -> String {
     }
 }
 
-fn members(answer: &CompareAnswer) -> String {
+fn members(answer: &CompareResponse) -> String {
     let row = |member: &ComparedMember| {
         let [voter, fenced] = [member.voter, member.fenced].map(yes_no);
         let digest = member.digest.as_ref().or(member.why.as_ref()).map_or("", String::as_str);
@@ -59,7 +59,7 @@ fn members(answer: &CompareAnswer) -> String {
     output::table(&["NODE", "ID", "VOTER", "STATE", "FENCED", "DIGEST"], answer.members.iter().map(row))
 }
 
-fn state(answer: &CompareAnswer, member: &ComparedMember) -> &'static str {
+fn state(answer: &CompareResponse, member: &ComparedMember) -> &'static str {
     match (&member.digest, &answer.agreed) {
         (None, _) => "unknown",
         (Some(_), _) if answer.same => "same",
@@ -73,7 +73,7 @@ fn state(answer: &CompareAnswer, member: &ComparedMember) -> &'static str {
 mod tests {
     use super::*;
 
-    fn answer(agreed: Option<&str>, digests: &[Option<&str>]) -> CompareAnswer {
+    fn answer(agreed: Option<&str>, digests: &[Option<&str>]) -> CompareResponse {
         let member = |(id, digest): (u64, &Option<&str>)| ComparedMember {
             id,
             name: format!("n{id}"),
@@ -84,7 +84,7 @@ mod tests {
         };
         let same = digests.iter().flatten().collect::<std::collections::BTreeSet<_>>().len() < 2;
         let members = (1..).zip(digests).map(member).collect();
-        CompareAnswer { index: 9, at: String::new(), same, agreed: agreed.map(str::to_owned), members }
+        CompareResponse { index: 9, at: String::new(), same, agreed: agreed.map(str::to_owned), members }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::{
 use anyhow::Context as _;
 use konsul_api::{
     cluster::{
-        ClusterStatus, Member, MemberState, MembershipAnswer, MembershipRequest, TransferAnswer, TransferRequest,
+        ClusterStatus, Member, MemberState, MembershipRequest, MembershipResponse, TransferRequest, TransferResponse,
     },
     number::{majority, to_u64},
     operator::AutopilotConfiguration,
@@ -65,7 +65,7 @@ impl Change {
 
 pub(crate) async fn run(change: Change, node: Option<String>, force: bool, context: &Context) -> anyhow::Result<Exit> {
     let request = ApiRequest::post(change.path()).json(&MembershipRequest { node, force })?.patient(CHANGE);
-    context.show(&request, |answer: &MembershipAnswer| in_words(change, answer)).await
+    context.show(&request, |answer: &MembershipResponse| in_words(change, answer)).await
 }
 
 /// `konsulctl cluster move`.
@@ -136,7 +136,8 @@ pub(crate) async fn move_votes(args: &Move, context: &Context) -> anyhow::Result
                 let request = TransferRequest { to: Some(id.to_string()) };
                 let request = ApiRequest::put("/v1/cluster/transfer-leadership").json(&request)?.patient(CHANGE);
                 // Each request names the wanted state, so it may be sent twice.
-                let answer: TransferAnswer = context.client.json_within(&request, CHANGE).await.context(INCOMPLETE)?;
+                let answer: TransferResponse =
+                    context.client.json_within(&request, CHANGE).await.context(INCOMPLETE)?;
                 context.output.step("lead", &answer, || format!("{} leads", answer.to.name))?;
             }
             Step::Demote(id) => {
@@ -220,14 +221,14 @@ async fn promote(id: u64, wait: Duration, context: &Context) -> anyhow::Result<(
     }
 }
 
-async fn ask(change: Change, id: u64, force: bool, context: &Context) -> anyhow::Result<MembershipAnswer> {
+async fn ask(change: Change, id: u64, force: bool, context: &Context) -> anyhow::Result<MembershipResponse> {
     let request = MembershipRequest { node: Some(id.to_string()), force };
     let request = ApiRequest::post(change.path()).json(&request)?.patient(CHANGE);
     context.client.json_within(&request, CHANGE).await.context(INCOMPLETE)
 }
 
-fn in_words(change: Change, answer: &MembershipAnswer) -> String {
-    let MembershipAnswer { id, name, already, pending, voters, failure_tolerance, .. } = answer;
+fn in_words(change: Change, answer: &MembershipResponse) -> String {
+    let MembershipResponse { id, name, already, pending, voters, failure_tolerance, .. } = answer;
     if *id == 0 {
         return format!("{name} {}", change.is());
     }
@@ -274,7 +275,7 @@ mod tests {
 
     #[test]
     fn the_text_names_the_effect_on_the_cluster() {
-        let answer = MembershipAnswer {
+        let answer = MembershipResponse {
             id: 3,
             name: "n3".to_owned(),
             done: true,
@@ -285,11 +286,11 @@ mod tests {
         };
         let removed = "n3 (node 3) was removed from the cluster; 2 voters, of which 0 may fail";
         assert_eq!(in_words(Change::Remove, &answer), removed);
-        let agent = MembershipAnswer { id: 0, name: "web7".to_owned(), ..answer.clone() };
+        let agent = MembershipResponse { id: 0, name: "web7".to_owned(), ..answer.clone() };
         assert_eq!(in_words(Change::Remove, &agent), "web7 was removed from the cluster");
-        let again = MembershipAnswer { already: true, voters: 1, ..answer.clone() };
+        let again = MembershipResponse { already: true, voters: 1, ..answer.clone() };
         assert_eq!(in_words(Change::Promote, &again), "n3 (node 3) votes (as before); 1 voter, of which 0 may fail");
-        let later = MembershipAnswer { done: false, pending: Some("n3 is 7 entries behind".to_owned()), ..answer };
+        let later = MembershipResponse { done: false, pending: Some("n3 is 7 entries behind".to_owned()), ..answer };
         assert_eq!(in_words(Change::Promote, &later), "not yet: n3 is 7 entries behind");
     }
 }

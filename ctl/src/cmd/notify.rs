@@ -7,7 +7,7 @@ use crate::{
     journal,
     notification::{self, settings::Settings},
 };
-use konsul_api::text::shown_text;
+use konsul_api::text::escape_text;
 
 /// `konsulctl notify`.
 #[derive(Debug, clap::Args)]
@@ -44,7 +44,7 @@ pub(crate) async fn run(args: &Notify, context: &Context) -> anyhow::Result<Exit
     };
     if args.test {
         let answer = notification::test(&settings, context).await?;
-        context.output.line(shown_text(answer.as_bytes()))?;
+        context.output.line(escape_text(answer.as_bytes()))?;
         return Ok(Exit::Done);
     }
     match notification::serve(&settings, &conf, context).await? {}

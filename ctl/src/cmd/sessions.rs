@@ -10,7 +10,7 @@ use crate::{
 use anyhow::bail;
 use konsul_api::{
     session::{HeldLock, SessionPage, SessionStatus},
-    text::shown_name,
+    text::escape_name,
 };
 use std::time::Duration;
 
@@ -125,7 +125,7 @@ async fn end(session: &SessionStatus, context: &Context) -> anyhow::Result<Exit>
     let _done: bool = context.client.json(&request).await?;
     context.output.result(session, || match session.locks.len() {
         0 => format!("ended: {}", session.id),
-        1 => format!("ended: {}; it held {}", session.id, shown_name(session.locks[0].key.as_bytes())),
+        1 => format!("ended: {}; it held {}", session.id, escape_name(session.locks[0].key.as_bytes())),
         keys if keys < LOCKS_SHOWN => format!("ended: {}; it held {keys} keys", session.id),
         keys => format!("ended: {}; it held {keys} keys or more", session.id),
     })

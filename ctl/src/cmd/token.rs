@@ -10,7 +10,7 @@ use crate::{
 use anyhow::anyhow;
 use konsul_api::{
     join_token::{
-        JoinRole, JoinTokenAnswer, JoinTokenInfo, JoinTokenRequest, JoinTokenRevoked, JoinTokenState, JoinTokenUse,
+        JoinRole, JoinTokenInfo, JoinTokenRequest, JoinTokenResponse, JoinTokenRevoked, JoinTokenState, JoinTokenUse,
     },
     token::{BOOTSTRAP_NODES_MAX, Purpose, RANDOM_BYTES, Token, TokenId},
 };
@@ -92,7 +92,7 @@ pub(super) async fn generate(args: &Generate, context: &Context) -> anyhow::Resu
         autoscale: args.autoscale.then_some(true),
     };
     let request = ApiRequest::post("/v1/cluster/join-token").json(&request)?;
-    let answer: JoinTokenAnswer = context.client.json(&request).await?;
+    let answer: JoinTokenResponse = context.client.json(&request).await?;
     context.output.result(&answer, || answer.token.clone())?;
     let (who, id) = (nodes_text(answer.uses, &Word(answer.role).to_string()), &answer.id);
     let until = answer.expires_at.as_deref().unwrap_or("it is revoked");

@@ -11,9 +11,9 @@ use crate::{
 use anyhow::bail;
 use hyper::StatusCode;
 use konsul_api::{
-    batch::BatchAnswer,
+    batch::BatchResponse,
     text,
-    txn::{TxnAnswer, TxnError, TxnResult},
+    txn::{TxnError, TxnResponse, TxnResult},
 };
 
 /// `konsulctl txn`.
@@ -40,7 +40,7 @@ pub(crate) struct Batch {
 }
 
 pub(crate) async fn run(txn: &Txn, context: &Context) -> anyhow::Result<Exit> {
-    let answer: TxnAnswer = put(context, "/v1/txn", &txn.file).await?.json().await?;
+    let answer: TxnResponse = put(context, "/v1/txn", &txn.file).await?.json().await?;
     context.output.result(&answer, || match &answer.errors {
         None => results(answer.results.as_deref().unwrap_or_default()),
         Some(errors) => failures(errors),
@@ -54,18 +54,18 @@ fn results(results: &[TxnResult]) -> String {
         return "done".to_owned();
     }
     let row = |TxnResult { kv }: &TxnResult| {
-        output::row(&[&text::shown_name(kv.name()), &kv.modify_index, &kv.flags, &display::shown(&kv.value)])
+        output::row(&[&text::escape_name(kv.name()), &kv.modify_index, &kv.flags, &display::shown(&kv.value)])
     };
     output::table(&["KEY", "INDEX", "FLAGS", "VALUE"], results.iter().map(row))
 }
 
 fn failures(errors: &[TxnError]) -> String {
-    let row = |e: &TxnError| output::row(&[&e.op_index, &text::shown_name(e.what.as_bytes())]);
+    let row = |e: &TxnError| output::row(&[&e.op_index, &text::escape_name(e.what.as_bytes())]);
     output::table(&["OPERATION", "FAILURE"], errors.iter().map(row))
 }
 
 pub(crate) async fn run_batch(batch: &Batch, context: &Context) -> anyhow::Result<Exit> {
-    let answer: BatchAnswer = put(context, "/v1/batch", &batch.file).await?.json().await?;
+    let answer: BatchResponse = put(context, "/v1/batch", &batch.file).await?.json().await?;
     let refused: Vec<String> =
         answer.results.iter().enumerate().filter(|(_, held)| !**held).map(|(n, _)| n.to_string()).collect();
     context.output.result(&answer, || {

@@ -6,7 +6,7 @@ use crate::{
     exit::Exit,
     server::{self, PORT, Server},
 };
-use konsul_api::acl::{Mode, ModeAnswer};
+use konsul_api::acl::{Mode, ModeResponse};
 use serde::Serialize;
 use std::net::IpAddr;
 
@@ -26,7 +26,7 @@ pub(crate) async fn run(context: &Context) -> anyhow::Result<Exit> {
     drop(context.client.ask(&ApiRequest::get("/ui/")).await?.bytes().await?);
     let ways = ways(&context.client.servers()[0], &server::host_name());
     // A host that is in no cluster yet cannot answer, and its cluster begins without access control.
-    let access = context.client.get::<ModeAnswer>("/v1/acl/mode").await;
+    let access = context.client.get::<ModeResponse>("/v1/acl/mode").await;
     // Watch mode refuses nothing.
     let is_open = access.map_or(true, |access| access.mode != Mode::On);
     context.output.result(&ways, || in_words(&ways, is_open, server::sudo()))

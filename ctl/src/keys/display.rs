@@ -24,7 +24,7 @@ pub(crate) fn time(ms: Option<u64>) -> String {
 
 /// Describes the client that made a change, in the words of the web page. Its name may come from any client, so it is escaped.
 pub(crate) fn writer(writer: &Writer) -> String {
-    let name = text::shown_name(writer.name.as_bytes());
+    let name = text::escape_name(writer.name.as_bytes());
     match writer.kind {
         WriterKind::Token if name.is_empty() => format!("token {}", writer.id),
         WriterKind::User if name.is_empty() => format!("user {}", writer.id),

@@ -3,7 +3,7 @@
 use crate::{client::ApiRequest, context::Context, path::Path};
 use anyhow::bail;
 use hyper::StatusCode;
-use konsul_api::batch::{BatchAnswer, BatchOp, BatchRequest};
+use konsul_api::batch::{BatchOp, BatchRequest, BatchResponse};
 use serde::Deserialize;
 
 /// Maximum number of written keys, and of bytes in keys and values, in one request. In base64, they are still below the server's limit.
@@ -41,7 +41,7 @@ impl Write {
 #[serde(untagged)]
 pub(crate) enum Reply {
     One(bool),
-    Made(BatchAnswer),
+    Made(BatchResponse),
     Refused { error: String },
 }
 

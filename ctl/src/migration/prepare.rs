@@ -24,7 +24,7 @@ use crate::{
 use anyhow::Context as _;
 use konsul_api::{
     cluster::{ClusterStatus, JoinClusterRequest},
-    join_token::{JoinRole, JoinTokenAnswer, JoinTokenInfo, JoinTokenRequest},
+    join_token::{JoinRole, JoinTokenInfo, JoinTokenRequest, JoinTokenResponse},
     token::{Purpose, Token},
 };
 use serde_json::Value;
@@ -243,7 +243,7 @@ pub(crate) async fn invitation(host: &Installation, konsul: &Client) -> anyhow::
 
 pub(crate) async fn create_token(role: JoinRole, uses: Option<u32>, konsul: &Client) -> anyhow::Result<String> {
     let request = JoinTokenRequest { ttl: Some("24h".to_owned()), uses, role: Some(role), autoscale: None };
-    let answer: JoinTokenAnswer = konsul.json(&ApiRequest::post("/v1/cluster/join-token").json(&request)?).await?;
+    let answer: JoinTokenResponse = konsul.json(&ApiRequest::post("/v1/cluster/join-token").json(&request)?).await?;
     removal::record_join_token(&answer.id)?;
     Ok(answer.token)
 }

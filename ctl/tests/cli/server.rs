@@ -6,14 +6,14 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::{Method, Request, Response, body::Incoming, service::service_fn};
 use hyper_util::rt::TokioIo;
 use konsul_api::{
-    archive::{ArchiveFacts, BackupDone, BackupKind, BackupReport, BackupStatus},
+    archive::{ArchiveInfo, BackupKind, BackupReport, BackupStatus, CompletedBackup},
     audit::AuditRow,
-    batch::{BatchAnswer, BatchOp, BatchRequest},
+    batch::{BatchOp, BatchRequest, BatchResponse},
     ca::OwnCertificate,
     cluster::{Agents, ClusterStatus, Leader, Member, MemberState, NodeStatus, Role},
-    join_token::{JoinRole, JoinTokenAnswer, JoinTokenRequest},
+    join_token::{JoinRole, JoinTokenRequest, JoinTokenResponse},
     kv::KvEntry,
-    txn::{TxnAnswer, TxnError, TxnOp, TxnResult},
+    txn::{TxnError, TxnOp, TxnResponse, TxnResult},
 };
 use ring::digest::{SHA256, digest};
 use std::{
@@ -145,8 +145,13 @@ impl State {
 
     fn report(&mut self, body: &[u8]) {
         let BackupReport { kind, failed, index, bytes, took_ms, .. } = serde_json::from_slice(body).expect("a report");
-        let done =
-            BackupDone { time: "2026-11-29T20:46:45.000Z".to_owned(), index, bytes, took_ms, ..BackupDone::default() };
+        let done = CompletedBackup {
+            time: "2026-11-29T20:46:45.000Z".to_owned(),
+            index,
+            bytes,
+            took_ms,
+            ..CompletedBackup::default()
+        };
         match kind {
             _ if failed => {}
             BackupKind::Saved => self.backups.saved = Some(done),
@@ -372,7 +377,7 @@ fn other(method: &Method, path: &str, body: &[u8], shared: &Shared) -> Answer {
 
 fn archive(state: &State) -> Answer {
     let told = if state.archive_is_damaged { &b"something else"[..] } else { &state.archive };
-    let facts = ArchiveFacts {
+    let facts = ArchiveInfo {
         id: "1b2c3d4e".repeat(8),
         sha256: digest(&SHA256, told).as_ref().iter().map(|byte| format!("{byte:02x}")).collect(),
         format: 1,
@@ -382,7 +387,7 @@ fn archive(state: &State) -> Answer {
         term: 1,
         created: "2026-11-29T20:46:44.123Z".to_owned(),
         until: String::new(),
-        maker: konsul_api::archive::ArchiveMaker {
+        maker: konsul_api::archive::ArchiveCreator {
             made_by: "n1".to_owned(),
             version: "0.1.0".to_owned(),
             datacenter: None,
@@ -418,7 +423,7 @@ fn txn(state: &mut State, body: &[u8]) -> Answer {
     }
     let has_failed = !errors.is_empty();
     let answer =
-        TxnAnswer { results: (!has_failed).then_some(results), errors: has_failed.then_some(errors), read: None };
+        TxnResponse { results: (!has_failed).then_some(results), errors: has_failed.then_some(errors), read: None };
     json(if has_failed { 409 } else { 200 }, &answer)
 }
 
@@ -448,7 +453,7 @@ fn batch(state: &mut State, body: &[u8]) -> Answer {
             BatchOp::Cas { .. } | BatchOp::DeleteCas { .. } | BatchOp::DeleteTree { .. } => false,
         });
     }
-    json(200, &BatchAnswer { applied: true, index: state.index, results })
+    json(200, &BatchResponse { applied: true, index: state.index, results })
 }
 
 fn audit(query: &str, shared: &Shared) -> Vec<AuditRow> {
@@ -478,12 +483,12 @@ fn authorities(rotating: bool) -> serde_json::Value {
 }
 
 /// Returns a token with the requested properties and the defaults of the API.
-fn made_token(body: &[u8]) -> JoinTokenAnswer {
+fn made_token(body: &[u8]) -> JoinTokenResponse {
     let request: JoinTokenRequest = serde_json::from_slice(body).expect("request");
     let role = request.role.unwrap_or_default();
     let (kind, ttl, uses) = if role == JoinRole::Agent { ("agent", "24h", None) } else { ("join", "1h", Some(1)) };
     let is_autoscaled = request.autoscale == Some(true);
-    JoinTokenAnswer {
+    JoinTokenResponse {
         token: format!("konsul-{kind}-v1.secret"),
         id: "abcdefg2".to_owned(),
         role,

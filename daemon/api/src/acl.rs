@@ -68,7 +68,7 @@ pub struct ExpandedToken {
 
 /// The first token. Its secret appears under two names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Bootstrapped {
+pub struct BootstrapResponse {
     /// The secret.
     #[serde(rename = "ID")]
     pub id: String,
@@ -279,7 +279,7 @@ pub struct ModeRequest {
 
 /// `GET` and `PUT /v1/acl/mode`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ModeAnswer {
+pub struct ModeResponse {
     /// The mode of the cluster.
     pub mode: Mode,
     /// Whether the first token was created.
@@ -334,7 +334,7 @@ pub struct Authorization {
 
 /// `GET /v1/internal/agent/rights`: the permissions of a client, which the agent of its host checks by itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AgentRights {
+pub struct AgentPermissions {
     /// Whether every request is allowed.
     pub open: bool,
     /// Whether missing permissions are recorded in spite of that. Otherwise the other fields have no meaning then.
@@ -350,7 +350,7 @@ pub struct AgentRights {
     pub rules: Vec<AgentRule>,
 }
 
-/// A rule in [`AgentRights`].
+/// A rule in [`AgentPermissions`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentRule {
     /// The kind of resource, as policies spell it.
@@ -365,6 +365,6 @@ pub struct AgentRule {
 
 /// Returns the description of the token with which this host registers its services in Consul after `konsulctl migrate back`. The
 /// administrators of the host may read its secret.
-pub fn description_for_way_back(host: &str) -> String {
+pub fn rollback_token_description(host: &str) -> String {
     format!("The services of {host}, after `konsulctl migrate back`")
 }

@@ -7,15 +7,15 @@ use std::fmt;
 /// The backup destination of a host whose settings name none. It is on the disk of that host.
 pub const DEFAULT_DESTINATION: &str = "/var/lib/konsul-backup";
 
-/// Response header of `GET /v1/cluster/archive`: [`ArchiveFacts`] as JSON. Programs can store the archive without parsing it.
-pub const ARCHIVE: &str = "X-Konsul-Archive";
+/// Response header of `GET /v1/cluster/archive`: [`ArchiveInfo`] as JSON. Programs can store the archive without parsing it.
+pub const ARCHIVE_HEADER: &str = "X-Konsul-Archive";
 
 /// The first bytes of every archive.
 pub const MAGIC: [u8; 8] = *b"KNSLARCH";
 
 /// The description of an archive, which precedes its content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ArchiveFacts {
+pub struct ArchiveInfo {
     /// SHA-256 of the archive's head, hex. The head contains the hash of the content, so this id covers every byte.
     pub id: String,
     /// SHA-256 of the whole file, hex.
@@ -37,7 +37,7 @@ pub struct ArchiveFacts {
     pub until: String,
     /// The node that made the archive.
     #[serde(flatten)]
-    pub maker: ArchiveMaker,
+    pub maker: ArchiveCreator,
     /// The members of the cluster at that index.
     pub members: Vec<ArchivedMember>,
     /// The number of keys.
@@ -54,7 +54,7 @@ pub struct ArchiveFacts {
 
 /// The node that made an archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ArchiveMaker {
+pub struct ArchiveCreator {
     /// The name of the node that made the archive.
     pub made_by: String,
     /// The version of the binary that made the archive.
@@ -64,12 +64,12 @@ pub struct ArchiveMaker {
     pub datacenter: Option<String>,
 }
 
-/// Response header of `GET /v1/cluster/log`: [`SegmentFacts`] as JSON.
-pub const SEGMENT: &str = "X-Konsul-Segment";
+/// Response header of `GET /v1/cluster/log`: [`SegmentInfo`] as JSON.
+pub const SEGMENT_HEADER: &str = "X-Konsul-Segment";
 
 /// The description of a log segment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SegmentFacts {
+pub struct SegmentInfo {
     /// SHA-256 of the segment's head, hex. This id covers every byte.
     pub id: String,
     /// The id of the cluster, a UUID.
@@ -88,13 +88,13 @@ pub struct SegmentFacts {
 
 /// The start of the message with which `konsuld archive replay` reports that the log ends before the requested time. The index of the
 /// last entry follows.
-pub const LOG_ENDS: &str = "the log there ends with entry ";
+pub const LOG_END_MESSAGE: &str = "the log there ends with entry ";
 
 /// The result of `konsuld archive replay`: the state at an earlier time, as an archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReplayAnswer {
+pub struct ReplayResponse {
     /// The new archive.
-    pub archive: ArchiveFacts,
+    pub archive: ArchiveInfo,
     /// The time at which the last command in the archive was accepted: RFC 3339, UTC.
     pub time: String,
     /// The number of later log entries in the segments.
@@ -116,9 +116,9 @@ pub struct ArchivedMember {
 
 /// The result of verifying an archive: every record was restored into an empty state, and the hash of that state is correct.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VerifyAnswer {
+pub struct VerifyResponse {
     /// The description of the archive.
-    pub archive: ArchiveFacts,
+    pub archive: ArchiveInfo,
     /// The hash of the restored state.
     pub digest: String,
     /// The duration in milliseconds.
@@ -176,7 +176,7 @@ impl BackupDestination {
     pub const UNKNOWN_RECIPIENTS: &str = "age";
 
     /// Returns whether an operator has chosen the location.
-    pub fn is_chosen(&self) -> bool {
+    pub fn is_configured(&self) -> bool {
         self.location != DEFAULT_DESTINATION
     }
 
@@ -274,12 +274,12 @@ impl BackupKind {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupStatus {
     /// The last archive that was stored; `null`: none was reported.
-    pub saved: Option<BackupDone>,
+    pub saved: Option<CompletedBackup>,
     /// The last archive that was verified.
-    pub verified: Option<BackupDone>,
+    pub verified: Option<CompletedBackup>,
     /// The last archive that was stored in the cluster's backup destination.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub on_shelf: Option<BackupDone>,
+    pub on_shelf: Option<CompletedBackup>,
     /// The operations that have failed, and have not succeeded since.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<BackupFailure>,
@@ -294,7 +294,7 @@ pub struct BackupStatus {
     pub restorable: Option<RestorablePeriod>,
     /// The last extra copy that was verified. It does not count as a backup of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub verified_copy: Option<BackupDone>,
+    pub verified_copy: Option<CompletedBackup>,
     /// The last log entry that the answering node's host has archived since the node has started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_index: Option<u64>,
@@ -327,7 +327,7 @@ pub struct BackupFailure {
 
 /// A completed operation on an archive.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackupDone {
+pub struct CompletedBackup {
     /// The time of the report: RFC 3339, UTC.
     pub time: String,
     /// The log index of the archive.
@@ -346,9 +346,9 @@ pub struct BackupDone {
 
 /// The result of restoring an archive on a host that had no node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OfflineRestoreAnswer {
+pub struct OfflineRestoreResponse {
     /// The description of the restored archive.
-    pub archive: ArchiveFacts,
+    pub archive: ArchiveInfo,
     /// The id of the cluster, a UUID. It is the id in the archive.
     pub cluster_id: String,
     /// The new epoch of the cluster.
@@ -369,9 +369,9 @@ pub struct OfflineRestoreAnswer {
 
 /// `PUT /v1/cluster/archive`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoreAnswer {
+pub struct RestoreResponse {
     /// The description of the restored archive.
-    pub archive: ArchiveFacts,
+    pub archive: ArchiveInfo,
     /// The id of the cluster into which the archive was restored, a UUID.
     pub cluster_id: String,
     /// Whether the client requested a dry run, which changes nothing.
@@ -421,7 +421,7 @@ pub struct AclDifference {
 
 /// `PUT /v1/cluster/archive/acl`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AclRestoreAnswer {
+pub struct AclRestoreResponse {
     /// Whether the client requested a dry run, which changes nothing.
     pub dry_run: bool,
     /// The requested objects, without those that the cluster had in this form already.

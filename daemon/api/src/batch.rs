@@ -45,7 +45,7 @@ pub enum BatchOp {
 
 /// The response. Its status is 200, or 409 if an atomic batch was undone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BatchAnswer {
+pub struct BatchResponse {
     /// Whether anything was written.
     pub applied: bool,
     /// The log index of the batch.

@@ -16,7 +16,7 @@ pub enum CaStage {
 
 /// A certificate authority of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CaAuthority {
+pub struct CaInfo {
     /// The number of the CA. The first one has the number 1.
     pub number: u64,
     /// The current function of the CA.
@@ -51,7 +51,7 @@ pub struct RotationBlocker {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaStatus {
     /// The CAs, oldest first. There are several only while the CA is being replaced.
-    pub authorities: Vec<CaAuthority>,
+    pub authorities: Vec<CaInfo>,
     /// Whether the CA is being replaced.
     pub rotating: bool,
     /// The members that delay the replacement; `null`: the answering node could not ask the leader, which has this list.

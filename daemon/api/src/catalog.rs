@@ -19,7 +19,7 @@ pub struct ServiceOverview {
 }
 
 /// The metadata of a host that names the version of its agent.
-pub const VERSION: &str = "konsul-version";
+pub const VERSION_META_KEY: &str = "konsul-version";
 
 /// The metadata of an imported host and of its services that contains the address from which `konsulctl services import` copied them.
 pub const IMPORTED_FROM: &str = "imported-from";
@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_members_and_null_are_empty_as_in_consul() {
+    fn missing_fields_and_null_are_empty_as_in_consul() {
         let json = r#"{"ID":"web1","Service":"web","Tags":null,"Address":"","Meta":null,"Port":80,"Proxy":{}}"#;
         let service: Service = serde_json::from_str(json).unwrap();
         assert_eq!((service.tags.len(), service.port, service.weights.passing), (0, 80, 1));

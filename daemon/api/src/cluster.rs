@@ -205,7 +205,7 @@ impl fmt::Debug for JoinClusterRequest {
 
 /// `POST /v1/cluster/init` and `/v1/cluster/join`: the answering node now belongs to this cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EnteredAnswer {
+pub struct JoinedResponse {
     /// The id of the cluster, a UUID.
     pub cluster_id: String,
     /// The node's id in the cluster; 0: it is not a member, and uses the cluster through its agent.
@@ -219,7 +219,7 @@ pub struct EnteredAnswer {
 
 /// The response to a transfer of leadership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TransferAnswer {
+pub struct TransferResponse {
     /// The old leader.
     pub from: Leader,
     /// The new leader.
@@ -242,7 +242,7 @@ pub struct MembershipRequest {
 
 /// The result of a membership change, which may still be pending.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MembershipAnswer {
+pub struct MembershipResponse {
     /// Raft node id; 0: the removed host was not a member, and the numbers of voters are 0 as well.
     pub id: u64,
     /// Its name.
@@ -261,7 +261,7 @@ pub struct MembershipAnswer {
 
 /// `POST /v1/cluster/snapshot`: the answering node writes a snapshot of its own state, so that it can purge its log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotAnswer {
+pub struct SnapshotResponse {
     /// The index of the last log entry in the snapshot.
     pub index: u64,
     /// The term of that entry.
@@ -274,7 +274,7 @@ pub struct SnapshotAnswer {
 
 /// `GET /v1/cluster/digest[?index=N]`: a hash of the replicated state, equal on every node at the same index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DigestAnswer {
+pub struct DigestResponse {
     /// The log index of the state that was hashed.
     pub index: u64,
     /// SHA-256 over every record, hex.
@@ -283,7 +283,7 @@ pub struct DigestAnswer {
 
 /// `POST /v1/cluster/compare`: a comparison of all members' states at one log index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CompareAnswer {
+pub struct CompareResponse {
     /// The log index at which the states were compared.
     pub index: u64,
     /// The time of the comparison.
@@ -316,7 +316,7 @@ pub struct ComparedMember {
 
 /// An error of Konsul's own endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ErrorAnswer {
+pub struct ErrorResponse {
     /// The failed operation, its object, and the next step for the user.
     pub error: String,
 }

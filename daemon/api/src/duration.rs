@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_look_as_go_prints_them() {
+    fn durations_are_formatted_like_go() {
         let table = [
             (0, "0s"),
             (1, "1ns"),

@@ -5,20 +5,20 @@
 //! add 1, and compare epochs as numbers.
 
 /// The number of epochs that one recovery chooses from.
-const CHOICES: u32 = 1_000_000;
+const EPOCHS_PER_RECOVERY: u32 = 1_000_000;
 
 /// Returns how often the cluster was recovered up to this epoch.
 pub fn recoveries(epoch: u32) -> u32 {
-    if epoch < CHOICES { epoch } else { epoch / CHOICES }
+    if epoch < EPOCHS_PER_RECOVERY { epoch } else { epoch / EPOCHS_PER_RECOVERY }
 }
 
 /// Returns the epoch of a recovery that continues this one. `None`: the cluster was recovered too often, more than 4,000 times.
 pub fn after(epoch: u32, random: u32) -> Option<u32> {
-    (recoveries(epoch) + 1).checked_mul(CHOICES)?.checked_add(random % CHOICES)
+    (recoveries(epoch) + 1).checked_mul(EPOCHS_PER_RECOVERY)?.checked_add(random % EPOCHS_PER_RECOVERY)
 }
 
 /// Returns whether both epochs continue the cluster, and neither is the newer one.
-pub fn are_rivals(one: u32, other: u32) -> bool {
+pub fn are_conflicting(one: u32, other: u32) -> bool {
     one != other && recoveries(one) == recoveries(other)
 }
 
@@ -31,15 +31,15 @@ mod tests {
         let table = [(0, 7, 1_000_007, 1), (1_999_999, 0, 2_000_000, 2), (2, u32::MAX, 3_967_295, 3)];
         for (before, random, epoch, count) in table {
             assert_eq!((after(before, random), recoveries(epoch)), (Some(epoch), count));
-            assert!(epoch > before && !are_rivals(before, epoch));
+            assert!(epoch > before && !are_conflicting(before, epoch));
         }
         assert_eq!(after(u32::MAX, 0), None);
     }
 
     #[test]
-    fn two_recoveries_of_one_epoch_are_rivals() {
-        assert!(are_rivals(1_000_007, 1_500_000));
-        assert!(are_rivals(1_000_007, 1), "the other host runs an earlier version");
-        assert!(!are_rivals(1_000_007, 1_000_007));
+    fn two_recoveries_from_the_same_epoch_conflict() {
+        assert!(are_conflicting(1_000_007, 1_500_000));
+        assert!(are_conflicting(1_000_007, 1), "the other host runs an earlier version");
+        assert!(!are_conflicting(1_000_007, 1_000_007));
     }
 }

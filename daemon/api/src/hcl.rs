@@ -43,7 +43,7 @@ pub enum Kind {
 
 /// A syntax error.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mistake {
+pub struct SyntaxError {
     /// The offset in the text.
     pub at: usize,
     /// What is wrong there.
@@ -51,7 +51,7 @@ pub struct Mistake {
 }
 
 /// Parses the whole text and returns its fields.
-pub fn parse(text: &str, dialect: Dialect) -> Result<Vec<(String, Value)>, Mistake> {
+pub fn parse(text: &str, dialect: Dialect) -> Result<Vec<(String, Value)>, SyntaxError> {
     let is_lenient = dialect == Dialect::Configuration;
     let read = |has_templates| Parser { text, at: 0, is_lenient, has_templates }.document();
     // Releases have accepted a `${` that is not closed.
@@ -68,39 +68,39 @@ struct Parser<'t> {
 }
 
 impl Parser<'_> {
-    fn document(mut self) -> Result<Vec<(String, Value)>, Mistake> {
-        self.skip()?;
+    fn document(mut self) -> Result<Vec<(String, Value)>, SyntaxError> {
+        self.skip_trivia()?;
         let at = self.at;
-        let is_json = self.is_lenient && self.takes("{");
+        let is_json = self.is_lenient && self.eat("{");
         self.has_templates &= !is_json;
-        let members = self.members(is_json.then_some(at), 0)?;
-        self.skip()?;
-        if self.rest().is_empty() { Ok(members) } else { self.wrong("there is text after the end") }
+        let fields = self.fields(is_json.then_some(at), 0)?;
+        self.skip_trivia()?;
+        if self.rest().is_empty() { Ok(fields) } else { self.error("there is text after the end") }
     }
 
-    fn wrong<T>(&self, why: &'static str) -> Result<T, Mistake> {
-        Err(Mistake { at: self.at, why })
+    fn error<T>(&self, why: &'static str) -> Result<T, SyntaxError> {
+        Err(SyntaxError { at: self.at, why })
     }
 
     fn rest(&self) -> &str {
         &self.text[self.at..]
     }
 
-    fn takes(&mut self, token: &str) -> bool {
+    fn eat(&mut self, token: &str) -> bool {
         let is_next = self.rest().starts_with(token);
         self.at += if is_next { token.len() } else { 0 };
         is_next
     }
 
     /// Skips white space and comments.
-    fn skip(&mut self) -> Result<(), Mistake> {
+    fn skip_trivia(&mut self) -> Result<(), SyntaxError> {
         loop {
             let rest = self.rest();
             if rest.starts_with('#') || rest.starts_with("//") {
                 self.at += rest.find('\n').unwrap_or(rest.len());
             } else if let Some(inside) = rest.strip_prefix("/*") {
                 let end = inside.find("*/").map(|end| end + 2).or_else(|| rest.find("*/"));
-                let Some(end) = end else { return self.wrong("a comment is not closed") };
+                let Some(end) = end else { return self.error("a comment is not closed") };
                 self.at += end + 2;
             } else if self.is_lenient && rest.starts_with(',') {
                 self.at += 1;
@@ -113,56 +113,56 @@ impl Parser<'_> {
     }
 
     /// Reads fields until the closing brace, or until the end of the text if there was no opening brace.
-    fn members(&mut self, opened_at: Option<usize>, depth: usize) -> Result<Vec<(String, Value)>, Mistake> {
+    fn fields(&mut self, opened_at: Option<usize>, depth: usize) -> Result<Vec<(String, Value)>, SyntaxError> {
         let mut members = Vec::new();
         loop {
-            self.skip()?;
-            if self.takes(",") && !members.is_empty() {
-                self.skip()?;
+            self.skip_trivia()?;
+            if self.eat(",") && !members.is_empty() {
+                self.skip_trivia()?;
             }
             match opened_at {
-                Some(_) if self.takes("}") => return Ok(members),
+                Some(_) if self.eat("}") => return Ok(members),
                 Some(at) if self.rest().is_empty() => {
-                    return Err(Mistake { at, why: "a block is not closed: } is missing" });
+                    return Err(SyntaxError { at, why: "a block is not closed: } is missing" });
                 }
                 None if self.rest().is_empty() => return Ok(members),
-                Some(_) | None => members.push(self.member(depth)?),
+                Some(_) | None => members.push(self.field(depth)?),
             }
         }
     }
 
     /// Reads `name = value`, `name { … }` or `name "label" { … }`.
-    fn member(&mut self, depth: usize) -> Result<(String, Value), Mistake> {
+    fn field(&mut self, depth: usize) -> Result<(String, Value), SyntaxError> {
         if depth > DEPTH_MAX {
-            return self.wrong("blocks are nested too deeply");
+            return self.error("blocks are nested too deeply");
         }
         let is_quoted = self.rest().starts_with('"');
         let name = if is_quoted { self.text()? } else { self.word().to_owned() };
         if name.is_empty() && !(is_quoted && self.is_lenient) {
-            return self.wrong("a name is expected");
+            return self.error("a name is expected");
         }
-        self.skip()?;
-        if self.takes("=") || self.takes(":") || self.rest().starts_with('{') {
-            self.skip()?;
+        self.skip_trivia()?;
+        if self.eat("=") || self.eat(":") || self.rest().starts_with('{') {
+            self.skip_trivia()?;
             return Ok((name, self.value(depth)?));
         }
         if self.is_lenient {
-            return Ok((name, Value { at: self.at, kind: Kind::Object(vec![self.member(depth + 1)?]) }));
+            return Ok((name, Value { at: self.at, kind: Kind::Object(vec![self.field(depth + 1)?]) }));
         }
         if self.rest().starts_with('"') {
-            return self.wrong("this block has no label; write the name as `name = …`");
+            return self.error("this block has no label; write the name as `name = …`");
         }
-        self.wrong("`=` or a block is expected after a name")
+        self.error("`=` or a block is expected after a name")
     }
 
-    fn value(&mut self, depth: usize) -> Result<Value, Mistake> {
+    fn value(&mut self, depth: usize) -> Result<Value, SyntaxError> {
         if depth > DEPTH_MAX {
-            return self.wrong("blocks are nested too deeply");
+            return self.error("blocks are nested too deeply");
         }
         let at = self.at;
-        let kind = if self.takes("{") {
-            Kind::Object(self.members(Some(at), depth + 1)?)
-        } else if self.takes("[") {
+        let kind = if self.eat("{") {
+            Kind::Object(self.fields(Some(at), depth + 1)?)
+        } else if self.eat("[") {
             Kind::List(self.elements(at, depth + 1)?)
         } else if self.rest().starts_with('"') {
             Kind::Text(self.text()?)
@@ -174,20 +174,20 @@ impl Parser<'_> {
         Ok(Value { at, kind })
     }
 
-    fn elements(&mut self, opened_at: usize, depth: usize) -> Result<Vec<Value>, Mistake> {
+    fn elements(&mut self, opened_at: usize, depth: usize) -> Result<Vec<Value>, SyntaxError> {
         let mut elements = Vec::new();
         loop {
-            self.skip()?;
-            if self.takes("]") {
+            self.skip_trivia()?;
+            if self.eat("]") {
                 return Ok(elements);
             }
             if self.rest().is_empty() {
-                return Err(Mistake { at: opened_at, why: "a list is not closed: ] is missing" });
+                return Err(SyntaxError { at: opened_at, why: "a list is not closed: ] is missing" });
             }
             elements.push(self.value(depth)?);
-            self.skip()?;
-            if !self.is_lenient && !self.takes(",") && !self.rest().starts_with(']') && !self.rest().is_empty() {
-                return self.wrong("a comma is expected between the elements of a list");
+            self.skip_trivia()?;
+            if !self.is_lenient && !self.eat(",") && !self.rest().starts_with(']') && !self.rest().is_empty() {
+                return self.error("a comma is expected between the elements of a list");
             }
         }
     }
@@ -201,7 +201,7 @@ impl Parser<'_> {
         word
     }
 
-    fn scalar(&mut self) -> Result<Kind, Mistake> {
+    fn scalar(&mut self) -> Result<Kind, SyntaxError> {
         let at = self.at;
         let word = self.word().to_owned();
         match word.as_str() {
@@ -214,18 +214,18 @@ impl Parser<'_> {
         let number = if is_number { number(&word) } else { None };
         let why = "expressions are not supported; write the value itself";
         let bare = (self.is_lenient && !word.is_empty()).then_some(Kind::Text(word));
-        number.or(bare).ok_or(Mistake { at, why })
+        number.or(bare).ok_or(SyntaxError { at, why })
     }
 
     /// Reads a quoted string. `${…}` stays as it is, with the quotes inside it, because scripts use it.
-    fn text(&mut self) -> Result<String, Mistake> {
+    fn text(&mut self) -> Result<String, SyntaxError> {
         let begin = self.at;
-        let endless = || Mistake { at: begin, why: "a text is not closed: \" is missing" };
+        let endless = || SyntaxError { at: begin, why: "a text is not closed: \" is missing" };
         self.at += 1;
         let mut text = String::new();
         loop {
             if self.has_templates && self.rest().starts_with("${") {
-                let length = enclosed(self.rest()).ok_or_else(endless)?;
+                let length = template_len(self.rest()).ok_or_else(endless)?;
                 text.push_str(&self.rest()[..length]);
                 self.at += length;
                 continue;
@@ -240,7 +240,7 @@ impl Parser<'_> {
         }
     }
 
-    fn escaped(&mut self) -> Result<char, Mistake> {
+    fn escaped(&mut self) -> Result<char, SyntaxError> {
         if let Some(character) = surrogate_pair(self.rest()) {
             self.at += r"ud83d\ude00".len();
             return Ok(character);
@@ -261,7 +261,7 @@ impl Parser<'_> {
                     't' => '\t',
                     'v' => '\u{b}',
                     '\\' | '"' | '/' => first,
-                    _ => return self.wrong("an unknown escape; write \\\\ for a backslash"),
+                    _ => return self.error("an unknown escape; write \\\\ for a backslash"),
                 };
                 self.at += 1;
                 return Ok(plain);
@@ -269,16 +269,16 @@ impl Parser<'_> {
         };
         let end = digits.end;
         let code = self.rest().get(digits).and_then(|digits| u32::from_str_radix(digits, radix).ok());
-        let Some(character) = code.and_then(char::from_u32) else { return self.wrong("an escape without its digits") };
+        let Some(character) = code.and_then(char::from_u32) else { return self.error("an escape without its digits") };
         self.at += end;
         Ok(character)
     }
 
     /// Reads a heredoc: the lines up to the one that consists of the name after `<<`. `<<-` removes the common indentation.
-    fn heredoc(&mut self) -> Result<String, Mistake> {
+    fn heredoc(&mut self) -> Result<String, SyntaxError> {
         let begin = self.at;
         self.at += 2;
-        let is_indented = self.takes("-");
+        let is_indented = self.eat("-");
         let name = if self.is_lenient {
             self.rest().lines().next().unwrap_or_default().trim().trim_start_matches('-').to_owned()
         } else {
@@ -300,7 +300,7 @@ impl Parser<'_> {
             lines.push(line);
             at += line.len();
         }
-        Err(Mistake { at: begin, why: "a text is not closed: a line with only the name after << is missing" })
+        Err(SyntaxError { at: begin, why: "a text is not closed: a line with only the name after << is missing" })
     }
 }
 
@@ -312,7 +312,7 @@ fn surrogate_pair(text: &str) -> Option<char> {
 }
 
 /// Returns the length of `${…}` with its content, or `None` if it is not closed.
-fn enclosed(text: &str) -> Option<usize> {
+fn template_len(text: &str) -> Option<usize> {
     let mut depth = 0_usize;
     for (at, byte) in text.bytes().enumerate().skip(1) {
         match byte {
@@ -347,20 +347,20 @@ mod tests {
     use super::*;
 
     /// Converts a value to JSON.
-    fn plain(value: &Value) -> serde_json::Value {
+    fn to_json(value: &Value) -> serde_json::Value {
         match &value.kind {
             Kind::Null => serde_json::Value::Null,
             Kind::Flag(flag) => (*flag).into(),
             Kind::Integer(number) => (*number).into(),
             Kind::Float(number) => (*number).into(),
             Kind::Text(text) => text.clone().into(),
-            Kind::List(elements) => elements.iter().map(plain).collect(),
-            Kind::Object(members) => members.iter().map(|(name, value)| (name.clone(), plain(value))).collect(),
+            Kind::List(elements) => elements.iter().map(to_json).collect(),
+            Kind::Object(fields) => fields.iter().map(|(name, value)| (name.clone(), to_json(value))).collect(),
         }
     }
 
     #[test]
-    fn values_are_those_that_consul_reads() {
+    fn values_are_parsed_like_consul() {
         let table = [
             (r#""${p}" "#, r#""${p}""#),
             (r#""%{http_code} $${p} %%{x} $p""#, r#""%{http_code} $${p} %%{x} $p""#),
@@ -380,14 +380,14 @@ mod tests {
         ];
         for (hcl, json) in table {
             for dialect in [Dialect::Definitions, Dialect::Configuration] {
-                let members = parse(&format!("v = {hcl}"), dialect).unwrap();
-                assert_eq!(plain(&members[0].1), serde_json::from_str::<serde_json::Value>(json).unwrap(), "{hcl}");
+                let fields = parse(&format!("v = {hcl}"), dialect).unwrap();
+                assert_eq!(to_json(&fields[0].1), serde_json::from_str::<serde_json::Value>(json).unwrap(), "{hcl}");
             }
         }
     }
 
     #[test]
-    fn a_syntax_error_is_reported_with_its_place() {
+    fn a_syntax_error_is_reported_with_its_offset() {
         let table = [
             ("a {", 2, "} is missing"),
             ("a = [1 2]", 7, "a comma is expected"),
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn configuration_has_labels_and_json() {
+    fn the_configuration_dialect_accepts_labels_and_json() {
         for (text, json) in [
             (r#"key_prefix "" b { c = d }"#, r#"{"key_prefix":{"":{"b":{"c":"d"}}}}"#),
             (r#"/*/ c */ {"a": "${\"}", "b": "${"}"#, r#"{"a":"${\"}","b":"${"}"#),
@@ -417,7 +417,7 @@ mod tests {
             ("a = << THE END\nx\nTHE END", r#"{"a":"x\n"}"#),
         ] {
             let kind = Kind::Object(parse(text, Dialect::Configuration).unwrap());
-            assert_eq!(plain(&Value { at: 0, kind }).to_string(), json);
+            assert_eq!(to_json(&Value { at: 0, kind }).to_string(), json);
         }
     }
 }

@@ -15,14 +15,14 @@ pub const LEADER_URL: &str = "X-Leader-URL";
 /// Request header: the secret of the client's token.
 pub const TOKEN: &str = "X-Consul-Token";
 /// `true` on a list from which the node omitted entries that the client may not read.
-pub const SHORTENED: &str = "X-Consul-Results-Filtered-By-ACLs";
+pub const FILTERED_BY_ACLS: &str = "X-Consul-Results-Filtered-By-ACLs";
 /// The number of refusals that the node has dropped from its list, because there were too many.
-pub const FORGOTTEN: &str = "X-Konsul-Forgotten";
+pub const DROPPED_REFUSALS: &str = "X-Konsul-Forgotten";
 /// The names of the servers whose refusals a list lacks; empty if all answered. Absent up to version 0.3, where a server lists only its own.
-pub const UNREACHED: &str = "X-Konsul-Unreached";
+pub const UNREACHED_SERVERS: &str = "X-Konsul-Unreached";
 /// The time since which all servers that answered have recorded refusals. Absent if one of them has a version up to 0.4.
 pub const RECORDED_SINCE: &str = "X-Konsul-Recorded-Since";
 /// The permission that a client lacks, on 403.
-pub const MISSING: &str = "X-Konsul-Missing";
+pub const MISSING_PERMISSION: &str = "X-Konsul-Missing";
 /// Marks a change of services and checks that waits on its host until a server answers.
 pub const PENDING: &str = "X-Konsul-Pending";

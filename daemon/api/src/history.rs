@@ -46,12 +46,12 @@ pub struct ChangeGroup {
     /// The prefix that contains all of them.
     pub folder: String,
     /// The oldest of the changes.
-    pub oldest: ChangePlace,
+    pub oldest: ChangeCursor,
 }
 
 /// The position of a change in the history. It gives `before` and `before_key` for the next response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChangePlace {
+pub struct ChangeCursor {
     /// Log index of the change.
     pub index: u64,
     /// The key.

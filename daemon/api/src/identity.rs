@@ -97,7 +97,7 @@ pub struct ClientRequest {
 
 /// The response to a deletion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Deleted {
+pub struct DeleteResponse {
     /// The name of the deleted object.
     pub deleted: String,
 }

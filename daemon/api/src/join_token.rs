@@ -36,7 +36,7 @@ pub struct JoinTokenRequest {
 
 /// A new token. No other response ever contains it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JoinTokenAnswer {
+pub struct JoinTokenResponse {
     /// The token to pass to `konsulctl cluster join`. It is a secret.
     pub token: String,
     /// The id of the token in lists, in the audit and for its revocation. It is not a secret.

@@ -21,7 +21,7 @@ pub struct Problems {
     pub planned: Vec<Problem>,
     /// What the client may not see, so that its problems are missing here.
     #[serde(default)]
-    pub hidden: Vec<Hidden>,
+    pub hidden: Vec<HiddenScope>,
     /// What no node knows at the moment, each in one sentence.
     #[serde(default)]
     pub unknown: Vec<String>,
@@ -34,7 +34,7 @@ pub struct Problems {
 
 /// Something that the client may not see.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hidden {
+pub struct HiddenScope {
     /// In words: "services", "some hosts".
     pub what: String,
     /// The missing permission, such as `service:read`.
@@ -49,7 +49,7 @@ pub struct Problem {
     /// The kind of thing that fails.
     pub kind: ProblemKind,
     /// Why it is a problem; `None`: the server is older and sends no reason, or it is newer and sends an unknown one.
-    #[serde(default, deserialize_with = "Reason::if_known")]
+    #[serde(default, deserialize_with = "Reason::deserialize_known")]
     pub reason: Option<Reason>,
     /// How bad it is.
     pub severity: Severity,

@@ -117,74 +117,75 @@ impl fmt::Display for NextStep {
     }
 }
 
-/// A row of the table in [`Reason::guide`].
-struct Guide {
+/// A row of the table in [`Reason::remedy`].
+struct Remedy {
     kind: ProblemKind,
     runbook: &'static str,
-    /// May contain [`NAME`].
+    /// May contain [`NAME_PLACEHOLDER`].
     command: &'static str,
     advice: &'static str,
     is_on_host: bool,
 }
 
 /// Stands for the name of the service or host in a command.
-const NAME: &str = " NAME";
+const NAME_PLACEHOLDER: &str = " NAME";
 
-impl Guide {
-    fn advice(self, advice: &'static str) -> Guide {
-        Guide { advice, ..self }
+impl Remedy {
+    fn advice(self, advice: &'static str) -> Remedy {
+        Remedy { advice, ..self }
     }
 }
 
 /// Returns a row whose command runs on any server.
-fn anywhere(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Guide {
-    Guide { kind, runbook, command, advice: "", is_on_host: false }
+fn on_any_server(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Remedy {
+    Remedy { kind, runbook, command, advice: "", is_on_host: false }
 }
 
 /// Returns a row whose command runs on the host that has the problem.
-fn on_host(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Guide {
-    Guide { is_on_host: true, ..anywhere(kind, runbook, command) }
+fn on_host(kind: ProblemKind, runbook: &'static str, command: &'static str) -> Remedy {
+    Remedy { is_on_host: true, ..on_any_server(kind, runbook, command) }
 }
 
 impl Reason {
-    fn guide(self) -> Guide {
+    fn remedy(self) -> Remedy {
         use ProblemKind::{Backup, Certificate, Host, Maintenance, Member, Notification, Quorum, Service};
         match self {
-            Self::NoLeader => anywhere(Quorum, "no-leader.md", "sudo konsulctl cluster status")
+            Self::NoLeader => on_any_server(Quorum, "no-leader.md", "sudo konsulctl cluster status")
                 .advice("start the nodes that are down, or repair the network; to find them"),
-            Self::ToleranceReduced => anywhere(Quorum, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
-            Self::TwoVoters => {
-                anywhere(Quorum, "add-node.md", "sudo konsulctl cluster generate-token").advice("add a third voter")
-            }
+            Self::ToleranceReduced => on_any_server(Quorum, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
+            Self::TwoVoters => on_any_server(Quorum, "add-node.md", "sudo konsulctl cluster generate-token")
+                .advice("add a third voter"),
             Self::SplitBrain => {
-                anywhere(Quorum, "split-brain.md", "sudo konsulctl recover rejoin --allow-lost-writes -")
+                on_any_server(Quorum, "split-brain.md", "sudo konsulctl recover rejoin --allow-lost-writes -")
                     .advice("send all clients to one side, and create a token there; on each server of the other side")
             }
-            Self::StateFull => anywhere(Quorum, "disk-full.md", "konsulctl health --ready")
+            Self::StateFull => on_any_server(Quorum, "disk-full.md", "konsulctl health --ready")
                 .advice("delete keys, or raise storage.map_size on every node, then check"),
-            Self::ServiceFailing => anywhere(Service, "services-failing.md", "konsulctl services NAME"),
+            Self::ServiceFailing => on_any_server(Service, "services-failing.md", "konsulctl services NAME"),
             Self::MemberDown => on_host(Member, "node-down.md", "systemctl status konsul"),
-            Self::MemberUnhealthy => anywhere(Member, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
+            Self::MemberUnhealthy => on_any_server(Member, "quorum-at-risk.md", "sudo konsulctl autopilot state"),
             Self::NoProgress => on_host(Member, "replication-lag.md", "sudo konsulctl doctor"),
             Self::DiskFull => {
                 on_host(Member, "disk-full.md", "konsulctl health --ready").advice("free space, then check")
             }
             Self::DiskReadOnly => on_host(Member, "disk-full.md", "sudo journalctl --dmesg"),
             Self::DiskStalled => on_host(Member, "slow-disk.md", "sudo journalctl --dmesg"),
-            Self::HostSilent => anywhere(Host, "agent-silent.md", "konsulctl nodes NAME"),
-            Self::HostCheckFailing => anywhere(Host, "services-failing.md", "konsulctl nodes NAME"),
+            Self::HostSilent => on_any_server(Host, "agent-silent.md", "konsulctl nodes NAME"),
+            Self::HostCheckFailing => on_any_server(Host, "services-failing.md", "konsulctl nodes NAME"),
             Self::DefinitionsIgnored => on_host(Host, "services-failing.md", "sudo konsuld --check-config"),
             Self::DatacenterDiffers => on_host(Host, "dns-failing.md", "sudo systemctl restart konsul")
                 .advice("set http.datacenter as on the other servers, then run"),
             Self::CertificateExpiring => on_host(Certificate, "certificates.md", "sudo journalctl --unit konsul"),
-            Self::CaExpiring => anywhere(Certificate, "certificates.md", "sudo konsulctl ca status"),
+            Self::CaExpiring => on_any_server(Certificate, "certificates.md", "sudo konsulctl ca status"),
             Self::BackupOverdue | Self::BackupUntested => {
-                anywhere(Backup, "backup-restore.md", "sudo konsulctl snapshot status")
+                on_any_server(Backup, "backup-restore.md", "sudo konsulctl snapshot status")
             }
             Self::BackupFailed => on_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-backup")
                 .advice("correct the cause; then there and on the leader"),
-            Self::BackupTestFailed => anywhere(Backup, "backup-restore.md", "sudo systemctl restart konsul-verify")
-                .advice("correct the cause; then on each server"),
+            Self::BackupTestFailed => {
+                on_any_server(Backup, "backup-restore.md", "sudo systemctl restart konsul-verify")
+                    .advice("correct the cause; then on each server")
+            }
             Self::LogNotArchived => on_host(Backup, "deleted-by-mistake.md", "sudo journalctl --unit konsul-archive"),
             Self::BackupSettingsWrong => {
                 on_host(Backup, "backup-restore.md", "sudo systemctl restart konsul-archive konsul-notify")
@@ -208,37 +209,37 @@ impl Reason {
                 on_host(Maintenance, "services-failing.md", "konsulctl maintenance off NAME").advice("to end it")
             }
             Self::NotificationsRefused => {
-                anywhere(Notification, "secure-cluster.md", "sudo konsulctl notify --test").advice("on the leader")
+                on_any_server(Notification, "secure-cluster.md", "sudo konsulctl notify --test").advice("on the leader")
             }
         }
     }
 
     /// Returns the kind of thing that fails.
     pub fn kind(self) -> ProblemKind {
-        self.guide().kind
+        self.remedy().kind
     }
 
     /// Returns the file name of the runbook.
     pub fn runbook(self) -> &'static str {
-        self.guide().runbook
+        self.remedy().runbook
     }
 
     /// Returns the next step for a problem with this name on this host. If a shell could misunderstand the name, the command keeps the
     /// placeholder: without any name, it could act on the whole host.
     pub fn next_step(self, name: &str, host: &str) -> NextStep {
-        let Guide { command, advice, is_on_host, .. } = self.guide();
+        let Remedy { command, advice, is_on_host, .. } = self.remedy();
         let is_plain = !name.is_empty()
             && !name.starts_with('-')
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
         NextStep {
             advice: advice.to_owned(),
             host: if is_on_host { host.to_owned() } else { String::new() },
-            command: if is_plain { command.replace(NAME, &format!(" {name}")) } else { command.to_owned() },
+            command: if is_plain { command.replace(NAME_PLACEHOLDER, &format!(" {name}")) } else { command.to_owned() },
         }
     }
 
     /// Deserializes a reason. One that only a newer version knows becomes `None`.
-    pub fn if_known<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Reason>, D::Error> {
+    pub fn deserialize_known<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Reason>, D::Error> {
         let word = Option::<String>::deserialize(deserializer)?;
         Ok(word.and_then(|word| Reason::deserialize(StrDeserializer::<ValueError>::new(&word)).ok()))
     }
@@ -259,13 +260,13 @@ mod tests {
             let runbook = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../runbooks").join(reason.runbook());
             assert!(runbook.is_file(), "{reason:?}");
             let command = reason.next_step("web", "n1").command;
-            assert!(!command.contains([':', ';', ',']) && !command.contains(NAME), "{command}");
+            assert!(!command.contains([':', ';', ',']) && !command.contains(NAME_PLACEHOLDER), "{command}");
         }
     }
 
     #[test]
     fn a_reason_of_a_newer_version_is_no_error() {
-        let parsed = |word: &str| Reason::if_known(serde_json::json!(word)).unwrap();
+        let parsed = |word: &str| Reason::deserialize_known(serde_json::json!(word)).unwrap();
         assert_eq!([parsed("disk_full"), parsed("solar_storm")], [Some(Reason::DiskFull), None]);
     }
 }

@@ -62,7 +62,7 @@ pub struct RecoverPlan {
 
 /// The replies that a member collects from the other members before a recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Survey {
+pub struct MemberSurvey {
     /// The data directory of the asking node.
     pub data_dir: String,
     /// The id of its cluster, a UUID.
@@ -77,12 +77,12 @@ pub struct Survey {
     #[serde(default)]
     pub missing_bytes: u64,
     /// The other members.
-    pub members: Vec<AskedMember>,
+    pub members: Vec<SurveyedMember>,
 }
 
 /// A member that was asked before a recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AskedMember {
+pub struct SurveyedMember {
     /// The name of the member.
     pub name: String,
     /// Whether it votes, as far as the asking node knows.
@@ -113,7 +113,7 @@ pub enum MemberReply {
 
 /// The result of recovering a node's data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecoverAnswer {
+pub struct RecoverResponse {
     /// The node that is now the only voter.
     pub name: String,
     /// The id of the node.
@@ -130,7 +130,7 @@ pub struct RecoverAnswer {
 
 /// The node sets its data aside at its next start, and joins with the token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RejoinAnswer {
+pub struct RejoinResponse {
     /// The name of the node.
     pub name: String,
     /// Its data directory, which also keeps the former data.

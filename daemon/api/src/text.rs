@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 /// The length of the longest byte order mark.
-const MARK_BYTES_MAX: usize = 3;
+const BOM_BYTES_MAX: usize = 3;
 
 /// The reason why bytes are not text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -53,7 +53,7 @@ enum Encoding {
 
 impl Encoding {
     /// Returns the encoding of a text that begins with `head`, and the length of its byte order mark.
-    fn of(head: &[u8]) -> (Encoding, usize) {
+    fn detect(head: &[u8]) -> (Encoding, usize) {
         match head {
             [0xef, 0xbb, 0xbf, ..] => (Encoding::Utf8, 3),
             [0xff, 0xfe, ..] => (Encoding::Utf16Little, 2),
@@ -72,19 +72,19 @@ pub struct Decoder {
     /// The encoding; `None` until enough bytes have arrived to detect it.
     encoding: Option<Encoding>,
     /// The beginning of a byte order mark or of a character. The next piece completes it.
-    held: Vec<u8>,
+    pending: Vec<u8>,
 }
 
 impl Decoder {
     /// Returns the next piece as UTF-8. Text that is already UTF-8 is not validated.
     pub fn push<'p>(&mut self, piece: &'p [u8]) -> Result<Cow<'p, [u8]>, NotText> {
         let mut bytes = Cow::Borrowed(piece);
-        if !self.held.is_empty() {
-            self.held.extend_from_slice(piece);
-            bytes = Cow::Owned(std::mem::take(&mut self.held));
+        if !self.pending.is_empty() {
+            self.pending.extend_from_slice(piece);
+            bytes = Cow::Owned(std::mem::take(&mut self.pending));
         }
-        if self.encoding.is_none() && bytes.len() < MARK_BYTES_MAX {
-            self.held = bytes.into_owned();
+        if self.encoding.is_none() && bytes.len() < BOM_BYTES_MAX {
+            self.pending = bytes.into_owned();
             return Ok(Cow::Borrowed(&[]));
         }
         self.decoded(bytes)
@@ -92,13 +92,13 @@ impl Decoder {
 
     /// Returns the bytes that were still held back at the end of the text.
     pub fn end(mut self) -> Result<Vec<u8>, NotText> {
-        let held = std::mem::take(&mut self.held);
+        let held = std::mem::take(&mut self.pending);
         let last = self.decoded(Cow::Owned(held))?.into_owned();
-        if self.held.is_empty() { Ok(last) } else { Err(NotText::Utf16) }
+        if self.pending.is_empty() { Ok(last) } else { Err(NotText::Utf16) }
     }
 
     fn decoded<'p>(&mut self, bytes: Cow<'p, [u8]>) -> Result<Cow<'p, [u8]>, NotText> {
-        let (encoding, mark) = self.encoding.map_or_else(|| Encoding::of(&bytes), |known| (known, 0));
+        let (encoding, mark) = self.encoding.map_or_else(|| Encoding::detect(&bytes), |known| (known, 0));
         self.encoding = Some(encoding);
         let from_pair = match encoding {
             Encoding::Utf8 => {
@@ -118,7 +118,7 @@ impl Decoder {
         // A high surrogate is held back until the low surrogate arrives.
         let waits = units.last().is_some_and(|unit| (0xd800..0xdc00).contains(unit));
         let held_from = bytes.len() - odd.len() - if waits { 2 } else { 0 };
-        self.held = bytes[held_from..].to_vec();
+        self.pending = bytes[held_from..].to_vec();
         units.truncate(units.len() - usize::from(waits));
         String::from_utf16(&units).map(|text| Cow::Owned(text.into_bytes())).map_err(|_half| NotText::Utf16)
     }
@@ -172,12 +172,12 @@ fn escaped(bytes: &[u8], keep: &[char]) -> String {
 }
 
 /// Escapes a name from another program or user for a terminal. The result is always one line.
-pub fn shown_name(bytes: &[u8]) -> String {
+pub fn escape_name(bytes: &[u8]) -> String {
     escaped(bytes, &[])
 }
 
 /// Escapes text from another program or user for a terminal, and keeps its lines.
-pub fn shown_text(bytes: &[u8]) -> String {
+pub fn escape_text(bytes: &[u8]) -> String {
     escaped(bytes, &['\n', '\t']).replace("\\r\n", "\n")
 }
 
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_the_same_after_they_were_written_as_digits() {
+    fn hex_encoding_round_trips() {
         let bytes = [0, 9, 0x0a, 0xf0, 0xff];
         assert_eq!(from_hex(hex(&bytes).as_bytes()), Some(bytes));
         for wrong in ["00090af0", "00090af0ff00", "00090AF0FF", "00090af0fg"] {
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn text_is_the_same_however_an_editor_saved_it_and_however_it_is_cut() {
+    fn decoded_text_is_independent_of_encoding_and_chunking() {
         for text in ["", "a", "ab", "key = 1\r\n", "{\"k\":\"é😀\"}\n"] {
             let marked = format!("\u{feff}{text}");
             let files = [
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_not_text_are_named() {
+    fn invalid_text_is_reported_with_its_cause() {
         assert_eq!(decode(b"a\nb\ncaf\xe9"), Err(NotText::Utf8 { line: 3 }));
         assert_eq!(decode(b"\xff\xfea\0b"), Err(NotText::Utf16));
         assert_eq!(decode(b"\xff\xfe\x3d\xd8"), Err(NotText::Utf16), "half of a pair at the end");
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn text_of_others_does_not_steer_the_terminal() {
+    fn terminal_control_characters_are_escaped() {
         let table: [(&[u8], &str, &str); 6] = [
             ("app/café 😀\\".as_bytes(), "app/café 😀\\", "app/café 😀\\"),
             (b"a\x1b[31mred\x07", "a\\x1b[31mred\\x07", "a\\x1b[31mred\\x07"),
@@ -252,7 +252,7 @@ mod tests {
             (b"caf\xe9", "caf\\xe9", "caf\\xe9"),
         ];
         for (bytes, name, text) in table {
-            assert_eq!((shown_name(bytes).as_str(), shown_text(bytes).as_str()), (name, text));
+            assert_eq!((escape_name(bytes).as_str(), escape_text(bytes).as_str()), (name, text));
         }
     }
 }

@@ -10,7 +10,7 @@ pub fn millis(duration: Duration) -> u64 {
 /// Formats milliseconds since 1970 as `2026-01-31T12:00:00.123Z`.
 pub fn rfc3339(ms: u64) -> String {
     let (days, of_day) = (ms / 86_400_000, ms % 86_400_000);
-    let (year, month, day) = civil(days);
+    let (year, month, day) = civil_from_days(days);
     let (hours, minutes, seconds) = (of_day / 3_600_000, of_day / 60_000 % 60, of_day / 1_000 % 60);
     format!("{year:04}-{month:02}-{day:02}T{hours:02}:{minutes:02}:{seconds:02}.{:03}Z", of_day % 1_000)
 }
@@ -28,7 +28,7 @@ pub fn parse_rfc3339(text: &str) -> Option<u64> {
         return None;
     }
     let millis: u64 = format!("{fraction:0<3}")[..3].parse().ok()?;
-    let local = ((days(year, month, day)? * 24 + hours) * 60 + minutes) * 60 + seconds;
+    let local = ((days_from_civil(year, month, day)? * 24 + hours) * 60 + minutes) * 60 + seconds;
     let utc = if ["Z", "z"].contains(&offset) {
         local
     } else {
@@ -45,18 +45,18 @@ fn numbers<const COUNT: usize>(text: &str, separator: char) -> Option<[u64; COUN
     text.split(separator).map(number).collect::<Option<Vec<u64>>>()?.try_into().ok()
 }
 
-/// The inverse of [`civil`]. `None`: there is no such day, or it is before 1970.
-fn days(year: u64, month: u64, day: u64) -> Option<u64> {
+/// The inverse of [`civil_from_days`]. `None`: there is no such day, or it is before 1970.
+fn days_from_civil(year: u64, month: u64, day: u64) -> Option<u64> {
     let year_from_march = if month > 2 { year } else { year.checked_sub(1)? };
     let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day.checked_sub(1)?;
     let (era, of_era) = (year_from_march / 400, year_from_march % 400);
     let days = era * 146_097 + of_era * 365 + of_era / 4 - of_era / 100 + of_year;
-    days.checked_sub(719_468).filter(|days| civil(*days) == (year, month, day))
+    days.checked_sub(719_468).filter(|days| civil_from_days(*days) == (year, month, day))
 }
 
 /// Returns the date that is `days` days after 1970-01-01 in the Gregorian calendar. It calculates with eras of 400 years, and with years
 /// that begin in March, so that the leap day is the last day of its year.
-fn civil(days: u64) -> (u64, u64, u64) {
+fn civil_from_days(days: u64) -> (u64, u64, u64) {
     let since_era = days + 719_468;
     let (era, of_era) = (since_era / 146_097, since_era % 146_097);
     let year_of_era = (of_era - of_era / 1_460 + of_era / 36_524 - of_era / 146_096) / 365;
@@ -72,7 +72,7 @@ mod tests {
     use super::{parse_rfc3339, rfc3339};
 
     #[test]
-    fn moments_are_written_as_rfc_3339_in_utc() {
+    fn times_are_formatted_as_rfc_3339_in_utc() {
         let table = [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_782_400_000, "2000-02-29T00:00:00.000Z"),
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn moments_are_read_as_other_programs_write_them() {
+    fn rfc_3339_variants_are_parsed() {
         let table = [
             ("2023-11-14T22:13:20Z", Some(1_700_000_000_000)),
             ("2023-11-14T17:13:20.123456789-05:00", Some(1_700_000_000_123)),
@@ -108,11 +108,11 @@ mod tests {
     }
 
     #[test]
-    fn a_day_follows_the_day_before_for_a_thousand_years() {
+    fn dates_are_consecutive_for_a_thousand_years() {
         let leap = |year: u64| (year.is_multiple_of(4) && !year.is_multiple_of(100)) || year.is_multiple_of(400);
         let (mut year, mut month, mut day) = (1970, 1, 1);
         for days in 0..365_242 {
-            assert_eq!(super::civil(days), (year, month, day));
+            assert_eq!(super::civil_from_days(days), (year, month, day));
             let of_month = match month {
                 2 => 28 + u64::from(leap(year)),
                 4 | 6 | 9 | 11 => 30,

@@ -73,7 +73,7 @@ pub struct Token {
     purpose: Purpose,
     secret: Secret,
     contacts: Vec<String>,
-    is_hosts_only: bool,
+    is_local_admin_only: bool,
 }
 
 /// The reason why a text is not a token. The messages never repeat the text, because it may contain a secret.
@@ -134,8 +134,8 @@ impl Token {
         let (id, secret) = random.split_at(ID_BYTES);
         let id = base32(id).as_bytes().try_into().expect("five bytes are eight characters");
         let secret = Secret(secret.try_into().expect("split there"));
-        let is_hosts_only = matches!(purpose, Purpose::Bootstrap { .. });
-        Token { id: TokenId(id), purpose, secret, contacts, is_hosts_only }
+        let is_local_admin_only = matches!(purpose, Purpose::Bootstrap { .. });
+        Token { id: TokenId(id), purpose, secret, contacts, is_local_admin_only }
     }
 
     /// Parses the output of [`Token::render`]. White space around it and the byte order mark of a file are ignored.
@@ -163,14 +163,14 @@ impl Token {
             AGENT => (Purpose::Agent { pin: parse_pin(third)? }, second),
             _bootstrap => (Purpose::Bootstrap { nodes: parse_nodes(second)? }, third),
         };
-        let is_hosts_only = *kind == BOOTSTRAP && second.starts_with('0');
-        Ok(Token { id, purpose, secret: parse_secret(secret)?, contacts, is_hosts_only })
+        let is_local_admin_only = *kind == BOOTSTRAP && second.starts_with('0');
+        Ok(Token { id, purpose, secret: parse_secret(secret)?, contacts, is_local_admin_only })
     }
 
     /// Returns the text that users copy. It contains the secret: print it only for the client that requested the token.
     pub fn render(&self) -> String {
         let secret = base32(&self.secret.0);
-        let mark = if self.is_hosts_only { "0" } else { "" };
+        let mark = if self.is_local_admin_only { "0" } else { "" };
         let covered = match self.purpose {
             Purpose::Join { pin } => format!("{JOIN}.{}.{secret}.{}", self.id, URL_SAFE_NO_PAD.encode(pin)),
             Purpose::Agent { pin } => format!("{AGENT}.{}.{secret}.{}", self.id, URL_SAFE_NO_PAD.encode(pin)),
@@ -191,8 +191,8 @@ impl Token {
     }
 
     /// Returns whether a cluster that forms with this token restricts its administration to the administrators of its hosts.
-    pub fn is_hosts_only(&self) -> bool {
-        self.is_hosts_only
+    pub fn is_local_admin_only(&self) -> bool {
+        self.is_local_admin_only
     }
 
     /// Returns the addresses of the cluster's nodes that the token contains, as `host:port`.
@@ -313,7 +313,7 @@ mod tests {
             purpose: Purpose::Join { pin: PIN },
             secret: Secret(*b"0123456789abcdefghij"),
             contacts: vec!["10.0.0.1:8300".to_owned(), "[::1]:8300".to_owned(), "n3.example.net:8300".to_owned()],
-            is_hosts_only: false,
+            is_local_admin_only: false,
         }
     }
 
@@ -323,7 +323,7 @@ mod tests {
 
     /// Users hold tokens with these texts, so the format must not change.
     #[test]
-    fn tokens_of_version_1_are_written_and_read_as_ever() {
+    fn the_format_of_version_1_tokens_is_stable() {
         let table = [
             (
                 join_token(),
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn random_bytes_make_a_token_that_reads_as_it_was_written() {
+    fn a_random_token_round_trips() {
         let random: [u8; RANDOM_BYTES] = std::array::from_fn(|n| u8::try_from(n * 9).unwrap());
         for purpose in [Purpose::Join { pin: PIN }, Purpose::Agent { pin: PIN }, Purpose::Bootstrap { nodes: 5 }] {
             let token = Token::from_random(purpose, vec!["h:1".to_owned()], &random);
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slip_of_the_hand_is_noticed() {
+    fn a_typo_in_a_token_is_detected() {
         let text = bootstrap_token().render();
         for at in 0..text.len() {
             for byte in 0x21u8..0x7f {

@@ -59,7 +59,7 @@ pub struct TxnError {
 /// The response. Either `Results` or `Errors` is null.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct TxnAnswer {
+pub struct TxnResponse {
     /// The results in the order of the operations; `[]`: no operation returned one; null on failure.
     pub results: Option<Vec<TxnResult>>,
     /// Every failed operation; null on success.

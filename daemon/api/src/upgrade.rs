@@ -42,7 +42,7 @@ pub struct UpgradeMember {
 
 /// `POST /v1/cluster/upgrade`: the cluster version was raised. If `from` and `to` are equal, it was already the newest one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FinalizeAnswer {
+pub struct FinalizeResponse {
     /// The cluster version before the request.
     pub from: u32,
     /// The cluster version after the request.

@@ -2,7 +2,7 @@
 //!
 //! The directory must be on a device that nothing else uses, for example a loop device.
 
-use konsul_log::{Batch, Directory, Opened, Options};
+use konsul_log::{Batch, Directory, OpenedLog, Options};
 use std::error::Error;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -17,16 +17,16 @@ const OPTIONS: Options = Options { segment_bytes: 256 << 10, recycled_max: 8 };
 /// The flushes that the device of this directory has finished since it was made.
 fn flushes(directory: &Path) -> Result<u64, Box<dyn Error>> {
     /// Its position in the file `stat`, see Documentation/block/stat.rst of the kernel.
-    const FLUSHES: usize = 15;
+    const FLUSHES_COLUMN: usize = 15;
     let device = fs::metadata(directory)?.dev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     let stat = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat"))?;
-    Ok(stat.split_whitespace().nth(FLUSHES).ok_or("this kernel does not count flushes")?.parse()?)
+    Ok(stat.split_whitespace().nth(FLUSHES_COLUMN).ok_or("this kernel does not count flushes")?.parse()?)
 }
 
 fn measure(directory: &Path, is_prepared: bool) -> Result<(), Box<dyn Error>> {
     fs::create_dir(directory)?;
-    let Opened { mut log, mut preparer, .. } = Opened::open(Directory::open(directory)?, OPTIONS, 1, |_| {})?;
+    let OpenedLog { mut log, mut preparer, .. } = OpenedLog::open(Directory::open(directory)?, OPTIONS, 1, |_| {})?;
     let (mut count, mut times) = (0, Vec::new());
     for index in 0..u64::from(WRITES) {
         if is_prepared {
@@ -49,7 +49,7 @@ fn measure(directory: &Path, is_prepared: bool) -> Result<(), Box<dyn Error>> {
         at(50),
         at(99),
         usage.segments,
-        usage.late,
+        usage.late_segments,
     );
     Ok(())
 }

@@ -8,36 +8,36 @@
 use crate::disk::DiskFile;
 use crate::format::BLOCK;
 use crate::mutant::{self, Mutant};
-use crate::number::{narrow, wide};
+use crate::number::{to_u64, to_usize};
 use std::io;
 use std::ops::Range;
 
 /// Not zero: some devices store no zeros, and blocks that are only allocated read as zeros. Four of these bytes are no length of a
 /// batch, so the search for batches behind the end of the log passes over them.
-const FILLING: u8 = 0xff;
+const FILL_BYTE: u8 = 0xff;
 /// A device keeps or loses at least this much.
 const SECTOR: usize = 512;
 /// Written with one call.
-const CALL_BYTES: u64 = 1 << 20;
+const WRITE_CHUNK_BYTES: u64 = 1 << 20;
 
 /// Writes these blocks and checks that the device has them.
 pub(crate) fn fill<F: DiskFile>(file: &F, range: Range<u64>) -> io::Result<()> {
-    let filling = vec![FILLING; narrow((range.end - range.start).min(CALL_BYTES))];
+    let filling = vec![FILL_BYTE; to_usize((range.end - range.start).min(WRITE_CHUNK_BYTES))];
     let mut at = range.start;
     while at < range.end {
-        let length = (range.end - at).min(CALL_BYTES);
-        file.write_at(at, &filling[..narrow(length)])?;
+        let length = (range.end - at).min(WRITE_CHUNK_BYTES);
+        file.write_at(at, &filling[..to_usize(length)])?;
         at += length;
     }
     file.sync()?;
-    if mutant::has(Mutant::TrustsFilling) {
+    if mutant::is_active(Mutant::TrustsFilling) {
         return Ok(());
     }
     // A device that loses data without an error loses the end of a write, so the last block stands for all of them.
     file.drop_cache()?;
     let mut last = [0; BLOCK];
-    file.read_at(range.end - wide(BLOCK), &mut last)?;
-    if last != [FILLING; BLOCK] {
+    file.read_at(range.end - to_u64(BLOCK), &mut last)?;
+    if last != [FILL_BYTE; BLOCK] {
         return Err(io::Error::other(
             "the disk lost a write that it had acknowledged; does the underlying device have free space?",
         ));
@@ -48,10 +48,10 @@ pub(crate) fn fill<F: DiskFile>(file: &F, range: Range<u64>) -> io::Result<()> {
 /// Up to where the blocks of a file were written, if those before `from` were. One that ends with a sector of zeros counts as not
 /// written: to write it once more costs little.
 pub(crate) fn filled_until(content: &[u8], from: u64) -> u64 {
-    let first = narrow(from).next_multiple_of(BLOCK);
+    let first = to_usize(from).next_multiple_of(BLOCK);
     let blocks = content.get(first..).unwrap_or_default().chunks_exact(BLOCK);
     let filled = blocks.take_while(|block| block[BLOCK - SECTOR..].iter().any(|byte| *byte != 0)).count();
-    wide(first + filled * BLOCK)
+    to_u64(first + filled * BLOCK)
 }
 
 #[cfg(test)]
@@ -60,10 +60,10 @@ mod tests {
 
     #[test]
     fn the_first_block_of_zeros_ends_the_written_part() {
-        let mut content = vec![FILLING; 5 * BLOCK];
+        let mut content = vec![FILL_BYTE; 5 * BLOCK];
         content[3 * BLOCK..4 * BLOCK].fill(0);
         content[BLOCK..2 * BLOCK - 1].fill(0);
-        let block = wide(BLOCK);
+        let block = to_u64(BLOCK);
         for (from, expected) in
             [(0, 3 * block), (block + 1, 3 * block), (3 * block, 3 * block), (3 * block + 1, 5 * block)]
         {

@@ -5,7 +5,7 @@
 //! covers the random salt of the log, the number of the segment and the offset: a client cannot forge a batch inside a value.
 
 use crate::mutant::{self, Mutant};
-use crate::number::{narrow, wide};
+use crate::number::{to_u64, to_usize};
 
 /// The format of this file. A log of a higher one is refused.
 pub(crate) const VERSION: u32 = 1;
@@ -39,7 +39,7 @@ pub(crate) struct Header {
 
 /// The result of reading the first bytes of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Head {
+pub(crate) enum ParsedHeader {
     Header(Header),
     /// Written by a newer binary.
     Newer(u32),
@@ -60,19 +60,19 @@ impl Header {
         out
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Head {
-        let Some(bytes) = bytes.first_chunk::<HEADER>() else { return Head::None };
+    pub(crate) fn decode(bytes: &[u8]) -> ParsedHeader {
+        let Some(bytes) = bytes.first_chunk::<HEADER>() else { return ParsedHeader::None };
         if bytes[..8] != MAGIC || u32_at(bytes, 12) != Self::checksum(bytes) {
-            return Head::None;
+            return ParsedHeader::None;
         }
         match u32_at(bytes, 8) {
-            VERSION => Head::Header(Header {
+            VERSION => ParsedHeader::Header(Header {
                 segment: u64_at(bytes, 16),
                 salt: u64_at(bytes, 24),
                 first_batch: u64_at(bytes, 32),
                 previous_end: u64_at(bytes, 40),
             }),
-            version => Head::Newer(version),
+            version => ParsedHeader::Newer(version),
         }
     }
 
@@ -93,9 +93,12 @@ pub(crate) struct BatchPosition {
 impl BatchPosition {
     /// The checksum of a batch here; of `batch` everything but the checksum itself.
     fn checksum(&self, batch: &[u8]) -> u32 {
-        let place =
-            if mutant::has(Mutant::ChecksumWithoutPlace) { [0; 3] } else { [self.salt, self.segment, self.offset] };
-        let of_place = place.iter().fold(0, |sum, part| crc32c::crc32c_append(sum, &part.to_le_bytes()));
+        let position = if mutant::is_active(Mutant::ChecksumWithoutPosition) {
+            [0; 3]
+        } else {
+            [self.salt, self.segment, self.offset]
+        };
+        let of_place = position.iter().fold(0, |sum, part| crc32c::crc32c_append(sum, &part.to_le_bytes()));
         crc32c::crc32c_append(of_place, &batch[4..])
     }
 
@@ -110,7 +113,7 @@ impl BatchPosition {
 
     /// The valid batch that begins here, if there is one.
     pub(crate) fn batch<'s>(&self, segment: &'s [u8]) -> Option<SealedBatch<'s>> {
-        let rest = segment.get(narrow(self.offset)..)?;
+        let rest = segment.get(to_usize(self.offset)..)?;
         let (length, number) = batch_head(rest)?;
         let batch = rest.get(..length)?;
         (u32_at(batch, 0) == self.checksum(batch)).then_some(SealedBatch { number, bytes: batch, offset: self.offset })
@@ -136,7 +139,7 @@ pub(crate) struct SealedBatch<'s> {
 impl<'s> SealedBatch<'s> {
     /// Where the next one begins.
     pub(crate) fn end(&self) -> u64 {
-        self.offset + wide(self.bytes.len())
+        self.offset + to_u64(self.bytes.len())
     }
 
     pub(crate) fn records(&self) -> Records<'s> {
@@ -218,7 +221,7 @@ impl<'b> Iterator for Records<'b> {
         if rest.is_empty() {
             return None;
         }
-        let offset = self.offset + wide(self.at);
+        let offset = self.offset + to_u64(self.at);
         let head = record_head(rest).filter(|(.., body)| record_length(*body) <= rest.len());
         let Some((kind, index, body)) = head else {
             self.at = self.bytes.len();
@@ -267,13 +270,13 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
 mod tests {
     use super::*;
 
-    const PLACE: BatchPosition = BatchPosition { salt: 7, segment: 3, offset: 64 };
+    const POSITION: BatchPosition = BatchPosition { salt: 7, segment: 3, offset: 64 };
 
     fn segment_with_a_batch() -> Vec<u8> {
         let mut batch = vec![0; BATCH_HEAD];
         put_record(&mut batch, Kind::Entry, 9, |out| out.extend_from_slice(b"an entry"));
         put_record(&mut batch, Kind::Value, 1, |out| out.extend_from_slice(b"odd"));
-        PLACE.seal(&mut batch, 5);
+        POSITION.seal(&mut batch, 5);
         [vec![0xee; HEADER], batch, vec![0xee; 40]].concat()
     }
 
@@ -281,13 +284,13 @@ mod tests {
     fn a_header_survives_encoding_and_any_changed_byte_is_detected() {
         let header = Header { segment: 3, salt: 7, first_batch: 5, previous_end: 4096 };
         let bytes = header.encode();
-        assert_eq!(Header::decode(&bytes), Head::Header(header));
+        assert_eq!(Header::decode(&bytes), ParsedHeader::Header(header));
         for at in 0..HEADER {
             let mut changed = bytes;
             changed[at] ^= 0x10;
-            assert_eq!(Header::decode(&changed), Head::None, "byte {at}");
+            assert_eq!(Header::decode(&changed), ParsedHeader::None, "byte {at}");
         }
-        assert_eq!(Header::decode(&bytes[..HEADER - 1]), Head::None);
+        assert_eq!(Header::decode(&bytes[..HEADER - 1]), ParsedHeader::None);
     }
 
     #[test]
@@ -296,13 +299,13 @@ mod tests {
         bytes[8] = 9;
         let checksum = Header::checksum(&bytes);
         bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
-        assert_eq!(Header::decode(&bytes), Head::Newer(9));
+        assert_eq!(Header::decode(&bytes), ParsedHeader::Newer(9));
     }
 
     #[test]
-    fn a_batch_is_valid_at_its_own_place_only() {
+    fn a_batch_is_valid_only_at_its_own_position() {
         let segment = segment_with_a_batch();
-        let batch = PLACE.batch(&segment).unwrap();
+        let batch = POSITION.batch(&segment).unwrap();
         let records: Vec<_> = batch.records().map(Result::unwrap).collect();
         let expected = [
             Record { kind: Kind::Entry, index: 9, body: b"an entry", offset: 80 },
@@ -310,14 +313,14 @@ mod tests {
         ];
         assert_eq!((batch.number, batch.end(), records.as_slice()), (5, 128, expected.as_slice()));
         for other in [
-            BatchPosition { salt: 8, ..PLACE },
-            BatchPosition { segment: 4, ..PLACE },
-            BatchPosition { offset: 72, ..PLACE },
+            BatchPosition { salt: 8, ..POSITION },
+            BatchPosition { segment: 4, ..POSITION },
+            BatchPosition { offset: 72, ..POSITION },
         ] {
             assert!(other.batch(&segment).is_none(), "{other:?}");
         }
         let moved = [vec![0xee; 8], segment].concat();
-        assert!(BatchPosition { offset: 72, ..PLACE }.batch(&moved).is_none());
+        assert!(BatchPosition { offset: 72, ..POSITION }.batch(&moved).is_none());
     }
 
     #[test]
@@ -334,7 +337,7 @@ mod tests {
         for at in HEADER..128 {
             let mut changed = segment.clone();
             changed[at] ^= 1;
-            assert!(PLACE.batch(&changed).is_none(), "byte {at}");
+            assert!(POSITION.batch(&changed).is_none(), "byte {at}");
         }
     }
 }

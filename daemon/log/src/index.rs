@@ -3,14 +3,14 @@
 //! Recovery and the writer both change it by the records of valid batches, in [`Index::apply`], and by nothing else.
 
 use crate::format::{Kind, Record, SealedBatch, UnknownRecord, record_length};
-use crate::number::wide;
+use crate::number::to_u64;
 use crate::segment::Segment;
 use crate::state::{Position, State};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// A reader that looks for one entry passes over so many bytes at most, and one record.
-const MARK_BYTES: u64 = 16 << 10;
+const SEEK_POINT_BYTES: u64 = 16 << 10;
 
 /// A log in memory.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub(crate) struct Index<F> {
     /// Oldest first, without a gap between them.
     runs: VecDeque<Run<F>>,
     /// Something was cut off behind the last run, so the next entry begins another.
-    cut: bool,
+    is_truncated: bool,
 }
 
 /// Entries that follow each other in one segment.
@@ -32,12 +32,12 @@ struct Run<F> {
     last: u64,
     /// Where the records end.
     end: u64,
-    marks: Vec<Mark>,
+    seek_points: Vec<SeekPoint>,
 }
 
 /// Where the record of an entry begins, and where its batch ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct SeekPoint {
     pub(crate) index: u64,
     pub(crate) offset: u64,
     pub(crate) batch_end: u64,
@@ -45,10 +45,10 @@ pub(crate) struct Mark {
 
 /// Where to begin to read.
 #[derive(Debug)]
-pub(crate) struct Found<F> {
+pub(crate) struct ReadStart<F> {
     pub(crate) segment: Arc<Segment<F>>,
     /// At or before the entry.
-    pub(crate) mark: Mark,
+    pub(crate) seek_point: SeekPoint,
     /// The last entry that can be reached from there.
     pub(crate) last: u64,
 }
@@ -70,7 +70,7 @@ pub(crate) enum ApplyError {
 
 impl<F> Index<F> {
     pub(crate) fn new() -> Index<F> {
-        Index { state: State::default(), segments: VecDeque::new(), runs: VecDeque::new(), cut: false }
+        Index { state: State::default(), segments: VecDeque::new(), runs: VecDeque::new(), is_truncated: false }
     }
 
     /// Takes over what a valid batch says. The segment is the newest one, or the one after it.
@@ -114,20 +114,20 @@ impl<F> Index<F> {
             return Err(ApplyError::Entry { found: record.index, expected });
         }
         self.state.next = record.index + 1;
-        let mark = Mark { index: record.index, offset: record.offset, batch_end };
-        let end = record.offset + wide(record_length(record.body.len()));
+        let mark = SeekPoint { index: record.index, offset: record.offset, batch_end };
+        let end = record.offset + to_u64(record_length(record.body.len()));
         match self.runs.back_mut() {
-            Some(run) if !self.cut && run.segment.number == segment.number && run.last + 1 == record.index => {
+            Some(run) if !self.is_truncated && run.segment.number == segment.number && run.last + 1 == record.index => {
                 run.last = record.index;
                 run.end = end;
-                if run.marks.last().is_none_or(|last| last.offset + MARK_BYTES <= mark.offset) {
-                    run.marks.push(mark);
+                if run.seek_points.last().is_none_or(|last| last.offset + SEEK_POINT_BYTES <= mark.offset) {
+                    run.seek_points.push(mark);
                 }
             }
             Some(_) | None => {
                 let (first, last) = (record.index, record.index);
-                self.runs.push_back(Run { segment: segment.clone(), first, last, end, marks: vec![mark] });
-                self.cut = false;
+                self.runs.push_back(Run { segment: segment.clone(), first, last, end, seek_points: vec![mark] });
+                self.is_truncated = false;
             }
         }
         Ok(())
@@ -145,10 +145,10 @@ impl<F> Index<F> {
             && run.last >= from
         {
             run.last = from - 1;
-            run.marks.retain(|mark| mark.index < from);
+            run.seek_points.retain(|mark| mark.index < from);
         }
         self.state.next = self.state.next.min(from);
-        self.cut = true;
+        self.is_truncated = true;
         Ok(())
     }
 
@@ -175,7 +175,7 @@ impl<F> Index<F> {
     }
 
     /// The first entry that is neither purged nor there.
-    pub(crate) fn missing(&self) -> Option<u64> {
+    pub(crate) fn first_missing(&self) -> Option<u64> {
         let mut next = self.state.first();
         for run in &self.runs {
             if run.first != next {
@@ -190,11 +190,11 @@ impl<F> Index<F> {
         self.runs.front().map(|run| run.first)
     }
 
-    pub(crate) fn find(&self, index: u64) -> Option<Found<F>> {
+    pub(crate) fn find(&self, index: u64) -> Option<ReadStart<F>> {
         let at = self.runs.partition_point(|run| run.last < index);
         let run = self.runs.get(at).filter(|run| run.first <= index)?;
-        let mark = run.marks.partition_point(|mark| mark.index <= index).checked_sub(1)?;
-        Some(Found { segment: run.segment.clone(), mark: run.marks[mark], last: run.last })
+        let mark = run.seek_points.partition_point(|mark| mark.index <= index).checked_sub(1)?;
+        Some(ReadStart { segment: run.segment.clone(), seek_point: run.seek_points[mark], last: run.last })
     }
 
     pub(crate) fn segments(&self) -> impl Iterator<Item = &Arc<Segment<F>>> {
@@ -205,12 +205,13 @@ impl<F> Index<F> {
     pub(crate) fn first_within(&self, bytes_max: u64) -> u64 {
         let mut left = bytes_max;
         for run in self.runs.iter().rev() {
-            let begin = run.marks.iter().rfind(|mark| mark.index <= run.first).map_or(run.end, |mark| mark.offset);
+            let begin =
+                run.seek_points.iter().rfind(|mark| mark.index <= run.first).map_or(run.end, |mark| mark.offset);
             if run.end - begin <= left {
                 left -= run.end - begin;
                 continue;
             }
-            let first = run.marks.iter().find(|mark| run.end - mark.offset <= left);
+            let first = run.seek_points.iter().find(|mark| run.end - mark.offset <= left);
             return first.map_or(run.last + 1, |mark| mark.index);
         }
         self.runs.front().map_or(self.state.next, |run| run.first)

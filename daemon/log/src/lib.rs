@@ -34,7 +34,7 @@ pub use disk::{Directory, Disk, DiskFile};
 pub use log::{Log, Usage, WriteError};
 pub use preparer::{Preparer, Step};
 pub use reader::{ReadError, Reader};
-pub use recovery::{OpenError, Opened, peek};
+pub use recovery::{OpenError, OpenedLog, peek};
 pub use state::{Position, State};
 
 /// How a log is laid out.

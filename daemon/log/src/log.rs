@@ -6,7 +6,7 @@ use crate::disk::{Disk, DiskFile};
 use crate::format::{BATCH_HEAD, BLOCK, BatchPosition, HEADER, Header, SealedBatch};
 use crate::index::Index;
 use crate::mutant::{self, Mutant};
-use crate::number::wide;
+use crate::number::to_u64;
 use crate::segment::{Segment, SpaceError, Spares};
 use crate::state::State;
 use std::io;
@@ -22,7 +22,7 @@ pub(crate) struct Shared<D: Disk> {
     /// The preparer may have something to do.
     pub(crate) wake: Condvar,
     /// Bytes left in the segment that is written.
-    left: AtomicU64,
+    segment_bytes_left: AtomicU64,
     /// Bytes that were appended since the start.
     appended: AtomicU64,
 }
@@ -35,7 +35,7 @@ impl<D: Disk> Shared<D> {
             index: Mutex::new(index),
             spares: Mutex::new(spares),
             wake: Condvar::new(),
-            left: AtomicU64::new(0),
+            segment_bytes_left: AtomicU64::new(0),
             appended: AtomicU64::new(0),
         }
     }
@@ -46,8 +46,8 @@ impl<D: Disk> Shared<D> {
     }
 
     /// Bytes that can be appended before another segment has to be ready.
-    pub(crate) fn room(&self) -> u64 {
-        self.left.load(Ordering::Relaxed) + self.spares().ready_bytes()
+    pub(crate) fn ready_bytes(&self) -> u64 {
+        self.segment_bytes_left.load(Ordering::Relaxed) + self.spares().ready_bytes()
     }
 
     /// Held for look-ups in memory only.
@@ -67,13 +67,13 @@ impl<D: Disk> Shared<D> {
         };
         let spares = self.spares();
         let retired: u64 = spares.retired.iter().map(|segment| segment.length).sum();
-        let old = wide(spares.old.len()) * self.options.segment_bytes;
+        let old = to_u64(spares.recyclable.len()) * self.options.segment_bytes;
         Usage {
             segments,
             bytes: in_use + spares.ready_bytes() + retired + old,
-            room: self.left.load(Ordering::Relaxed) + spares.ready_bytes() + old,
+            ready_bytes: self.segment_bytes_left.load(Ordering::Relaxed) + spares.ready_bytes() + old,
             prepared: spares.ready.len(),
-            late: spares.late,
+            late_segments: spares.late_count,
             recycled: spares.recycled,
         }
     }
@@ -82,12 +82,12 @@ impl<D: Disk> Shared<D> {
 /// The writing end of a log; there is one.
 pub struct Log<D: Disk> {
     shared: Arc<Shared<D>>,
-    end: End<D::File>,
+    end: WriteCursor<D::File>,
     failed: bool,
 }
 
 /// Where the log ends on disk.
-pub(crate) struct End<F> {
+pub(crate) struct WriteCursor<F> {
     pub(crate) segment: Arc<Segment<F>>,
     pub(crate) offset: u64,
     /// The bytes in front of the offset that share its block: they are written again with the next batch.
@@ -123,19 +123,19 @@ pub struct Usage {
     /// Bytes of all files: segments in use, prepared ones and those kept for reuse.
     pub bytes: u64,
     /// Bytes that can be written without new space.
-    pub room: u64,
+    pub ready_bytes: u64,
     /// Prepared segments.
     pub prepared: usize,
     /// How often a segment was not prepared in time.
-    pub late: u64,
+    pub late_segments: u64,
     /// How many purged segments were used again.
     pub recycled: u64,
 }
 
 impl<D: Disk> Log<D> {
-    pub(crate) fn new(shared: Arc<Shared<D>>, end: End<D::File>) -> Log<D> {
+    pub(crate) fn new(shared: Arc<Shared<D>>, end: WriteCursor<D::File>) -> Log<D> {
         let log = Log { shared, end, failed: false };
-        log.measure();
+        log.update_bytes_left();
         log
     }
 
@@ -150,11 +150,11 @@ impl<D: Disk> Log<D> {
             return Err(WriteError::Failed { source: io::Error::other("an earlier write failed") });
         }
         if !batch.is_empty() {
-            let next = self.place(batch.length())?;
+            let next = self.write_target(batch.length())?;
             match self.put(&next, batch.records()) {
                 Ok(()) => {}
                 Err(SpaceError::Full(source)) => {
-                    self.give_back(next);
+                    self.return_segment(next);
                     return Err(WriteError::Full { source });
                 }
                 Err(SpaceError::Failed(source)) => {
@@ -169,10 +169,10 @@ impl<D: Disk> Log<D> {
     }
 
     /// Where a batch with so many bytes of records goes: behind the last one, or into the next segment.
-    fn place(&self, records: usize) -> Result<Next<D::File>, WriteError> {
-        let length = wide(BATCH_HEAD + records);
+    fn write_target(&self, records: usize) -> Result<WriteTarget<D::File>, WriteError> {
+        let length = to_u64(BATCH_HEAD + records);
         if self.end.offset + length <= self.end.segment.length {
-            return Ok(Next { segment: self.end.segment.clone(), head: Vec::new() });
+            return Ok(WriteTarget { segment: self.end.segment.clone(), head: Vec::new() });
         }
         let header = Header {
             segment: self.end.segment.number + 1,
@@ -182,7 +182,7 @@ impl<D: Disk> Log<D> {
         };
         let mut state = Vec::new();
         self.shared.index().state.put(&mut state);
-        let needed = (wide(HEADER + state.len()) + length).next_multiple_of(wide(BLOCK));
+        let needed = (to_u64(HEADER + state.len()) + length).next_multiple_of(to_u64(BLOCK));
         let segment_bytes = self.shared.options.segment_bytes.max(needed);
         let taken = self.shared.spares().take(&self.shared.disk, segment_bytes);
         self.shared.wake.notify_one();
@@ -192,18 +192,18 @@ impl<D: Disk> Log<D> {
             SpaceError::Failed(source) => WriteError::Failed { source },
         })?;
         assert!(segment.number == header.segment, "segment {} follows {}", segment.number, self.end.segment.number);
-        Ok(Next { segment: Arc::new(segment), head: [&header.encode()[..], &state].concat() })
+        Ok(WriteTarget { segment: Arc::new(segment), head: [&header.encode()[..], &state].concat() })
     }
 
     /// Returns a new segment to the prepared ones, because its first batch did not fit the disk.
-    fn give_back(&self, next: Next<D::File>) {
+    fn return_segment(&self, next: WriteTarget<D::File>) {
         if !next.head.is_empty() {
             let segment = Arc::into_inner(next.segment).expect("only the batch that was not written had it");
             self.shared.spares().give_back(segment);
         }
     }
 
-    fn put(&mut self, next: &Next<D::File>, records: &[u8]) -> Result<(), SpaceError> {
+    fn put(&mut self, next: &WriteTarget<D::File>, records: &[u8]) -> Result<(), SpaceError> {
         let is_new = !next.head.is_empty();
         // The buffer begins at the begin of a block. The last block of the old segment is kept until the new one is in use.
         let mut buffer = if is_new { Vec::new() } else { std::mem::take(&mut self.end.block) };
@@ -212,19 +212,19 @@ impl<D: Disk> Log<D> {
         if is_new {
             let (header, rest) = next.head.split_at(HEADER);
             buffer.extend_from_slice(header);
-            (begin, state) = (wide(HEADER), rest);
+            (begin, state) = (to_u64(HEADER), rest);
         }
         let of_batch = buffer.len();
-        let block = begin - wide(of_batch);
+        let block = begin - to_u64(of_batch);
         buffer.extend_from_slice(&[0; BATCH_HEAD]);
         buffer.extend_from_slice(state);
         buffer.extend_from_slice(records);
-        let place = BatchPosition { salt: self.end.salt, segment: next.segment.number, offset: begin };
-        place.seal(&mut buffer[of_batch..], self.end.next_batch);
+        let position = BatchPosition { salt: self.end.salt, segment: next.segment.number, offset: begin };
+        position.seal(&mut buffer[of_batch..], self.end.next_batch);
         let end = buffer.len();
         buffer.resize(end.next_multiple_of(BLOCK), 0);
 
-        next.segment.fill(block + wide(buffer.len())).map_err(SpaceError::Failed)?;
+        next.segment.fill(block + to_u64(buffer.len())).map_err(SpaceError::Failed)?;
         // A copy-on-write file system needs space for each write, and takes whole blocks. A batch that did not fit lacks its last
         // block. So it is not valid, as after a power cut, and the next batch replaces it.
         if let Err(error) = next.segment.file.write_at(block, &buffer) {
@@ -234,12 +234,12 @@ impl<D: Disk> Log<D> {
             }
             return Err(SpaceError::of(error));
         }
-        if !mutant::has(Mutant::AnswersBeforeFlush) {
+        if !mutant::is_active(Mutant::AcksBeforeFlush) {
             next.segment.file.sync().map_err(SpaceError::Failed)?;
         }
 
         let batch = SealedBatch { number: self.end.next_batch, offset: begin, bytes: &buffer[of_batch..end] };
-        self.take_over(&next.segment, &batch);
+        self.publish(&next.segment, &batch);
         self.shared.appended.fetch_add(batch.end() - begin, Ordering::Relaxed);
         self.end.offset = batch.end();
         self.end.next_batch += 1;
@@ -247,16 +247,16 @@ impl<D: Disk> Log<D> {
         buffer.copy_within(end - end % BLOCK..end, 0);
         buffer.truncate(end % BLOCK);
         self.end.block = buffer;
-        self.measure();
+        self.update_bytes_left();
         Ok(())
     }
 
-    fn measure(&self) {
-        self.shared.left.store(self.end.segment.length - self.end.offset, Ordering::Relaxed);
+    fn update_bytes_left(&self) {
+        self.shared.segment_bytes_left.store(self.end.segment.length - self.end.offset, Ordering::Relaxed);
     }
 
     /// Publishes to readers what is durable now, and releases the segments that are no longer needed.
-    fn take_over(&self, segment: &Arc<Segment<D::File>>, batch: &SealedBatch<'_>) {
+    fn publish(&self, segment: &Arc<Segment<D::File>>, batch: &SealedBatch<'_>) {
         let mut index = self.shared.index();
         index.apply(segment, batch).expect("the owner of the log appends in order");
         let unused = index.take_unused();
@@ -286,7 +286,7 @@ impl<D: Disk> Drop for Log<D> {
 }
 
 /// Where the next batch goes.
-struct Next<F> {
+struct WriteTarget<F> {
     segment: Arc<Segment<F>>,
     /// Header and state of a new segment; otherwise empty.
     head: Vec<u8>,

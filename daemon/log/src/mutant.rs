@@ -4,13 +4,13 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mutant {
     /// A batch counts as durable without a flush.
-    AnswersBeforeFlush,
+    AcksBeforeFlush,
     /// Treats data that an earlier process left in the page cache as durable.
     TrustsCache,
     /// An invalid batch is the end of the log, whatever follows it.
-    NeverSearches,
+    StopsAtInvalidBatch,
     /// The checksum of a batch does not cover its position.
-    ChecksumWithoutPlace,
+    ChecksumWithoutPosition,
     /// A new segment is used before its name is durable.
     NameNotDurable,
     /// A purged segment is reused although a reader still holds it.
@@ -25,10 +25,10 @@ pub(crate) enum Mutant {
 impl Mutant {
     /// Every one. The tests have a way to notice each of them.
     pub(crate) const ALL: [Mutant; 8] = [
-        Mutant::AnswersBeforeFlush,
+        Mutant::AcksBeforeFlush,
         Mutant::TrustsCache,
-        Mutant::NeverSearches,
-        Mutant::ChecksumWithoutPlace,
+        Mutant::StopsAtInvalidBatch,
+        Mutant::ChecksumWithoutPosition,
         Mutant::NameNotDurable,
         Mutant::RecyclesHeldSegment,
         Mutant::SkipsFilling,
@@ -43,17 +43,17 @@ thread_local! {
 
 /// Whether this fault is built in.
 #[cfg(test)]
-pub(crate) fn has(mutant: Mutant) -> bool {
+pub(crate) fn is_active(mutant: Mutant) -> bool {
     PRESENT.get() == Some(mutant)
 }
 
 #[cfg(not(test))]
-pub(crate) const fn has(_: Mutant) -> bool {
+pub(crate) const fn is_active(_: Mutant) -> bool {
     false
 }
 
 /// Builds a fault in for this thread, or none.
 #[cfg(test)]
-pub(crate) fn build_in(mutant: Option<Mutant>) {
+pub(crate) fn inject(mutant: Option<Mutant>) {
     PRESENT.set(mutant);
 }

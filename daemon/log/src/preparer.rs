@@ -13,23 +13,23 @@ const STEP_BYTES: u64 = 64 << 10;
 /// Size of a step when the log will need the file soon: without it the writer would have to prepare the file itself.
 const URGENT_STEP_BYTES: u64 = 1 << 20;
 /// Between two steps: about 20 MB/s.
-const PAUSE: Duration = Duration::from_millis(3);
+const STEP_DELAY: Duration = Duration::from_millis(3);
 /// After an error, which is a full disk most of the time.
-const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
-const NAME: &str = "prepared.tmp";
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const TEMP_FILE: &str = "prepared.tmp";
 
 /// Makes segments whose blocks are written, so that a flush changes no metadata of the file system.
 pub struct Preparer<D: Disk> {
     shared: Arc<Shared<D>>,
-    making: Option<Making<D::File>>,
+    partial: Option<PartialSegment<D::File>>,
 }
 
-struct Making<F> {
+struct PartialSegment<F> {
     file: F,
     filled: u64,
     /// Bytes that the log had appended when this began, and the position at which it needs this file.
     appended: u64,
-    room: u64,
+    headroom: u64,
 }
 
 /// The next step of the preparer.
@@ -45,17 +45,18 @@ pub enum Step {
     Closed,
 }
 
-impl<F> Making<F> {
+impl<F> PartialSegment<F> {
     /// Whether the log uses up its space faster than this file gets ready.
     fn is_behind(&self, appended: u64, length: u64) -> bool {
-        let [filled, length, used, room] = [self.filled, length, appended - self.appended, self.room].map(u128::from);
+        let [filled, length, used, room] =
+            [self.filled, length, appended - self.appended, self.headroom].map(u128::from);
         used * length > filled * room
     }
 }
 
 impl<D: Disk> Preparer<D> {
     pub(crate) fn new(shared: Arc<Shared<D>>) -> Preparer<D> {
-        Preparer { shared, making: None }
+        Preparer { shared, partial: None }
     }
 
     /// Works until the log is dropped. An error is reported and tried again: without a prepared segment the log makes one
@@ -63,13 +64,13 @@ impl<D: Disk> Preparer<D> {
     pub fn run(mut self, mut report: impl FnMut(io::Error)) {
         loop {
             let pause = match self.step() {
-                Ok(Step::More) => Some(PAUSE),
+                Ok(Step::More) => Some(STEP_DELAY),
                 Ok(Step::Urgent) => continue,
                 Ok(Step::Nothing) => None,
                 Ok(Step::Closed) => return,
                 Err(error) => {
                     report(error);
-                    Some(PAUSE_AFTER_ERROR)
+                    Some(RETRY_DELAY)
                 }
             };
             let spares = self.shared.spares();
@@ -81,7 +82,7 @@ impl<D: Disk> Preparer<D> {
                 Some(pause) => {
                     drop(self.shared.wake.wait_timeout(spares, pause).unwrap_or_else(PoisonError::into_inner))
                 }
-                None if spares.retired.is_empty() && spares.is_stocked() => {
+                None if spares.retired.is_empty() && spares.has_enough() => {
                     drop(self.shared.wake.wait(spares).unwrap_or_else(PoisonError::into_inner));
                 }
                 None => {}
@@ -107,54 +108,54 @@ impl<D: Disk> Preparer<D> {
             // One that was late may have blocks at its end that the log never needed. With them it can be used again.
             let is_filled = segment.fill(segment.length).is_ok();
             let old_max = if is_filled { shared.options.recycled_max } else { 0 };
-            shared.spares().put_away(&shared.disk, segment, old_max)?;
+            shared.spares().recycle_or_remove(&shared.disk, segment, old_max)?;
             return Ok(Step::More);
         }
-        if spares.is_stocked() {
+        if spares.has_enough() {
             return Ok(Step::Nothing);
         }
-        if spares.name_old(&shared.disk)? {
+        if spares.recycle_next(&shared.disk)? {
             return Ok(Step::More);
         }
         drop(spares);
-        self.make().or_else(|error| {
+        self.prepare().or_else(|error| {
             // The log may need the file's space now. If the removal fails, the next start removes the file.
-            self.making = None;
-            drop(self.shared.disk.remove(NAME));
-            if self.shared.spares().want_less() { Ok(Step::Nothing) } else { Err(error) }
+            self.partial = None;
+            drop(self.shared.disk.remove(TEMP_FILE));
+            if self.shared.spares().lower_target() { Ok(Step::Nothing) } else { Err(error) }
         })
     }
 
-    fn make(&mut self) -> io::Result<Step> {
+    fn prepare(&mut self) -> io::Result<Step> {
         let length = self.shared.options.segment_bytes;
-        let mut making = match self.making.take() {
-            Some(making) => making,
+        let mut partial = match self.partial.take() {
+            Some(partial) => partial,
             None => self.begin(length)?,
         };
-        if making.filled < length {
-            let is_behind = making.is_behind(self.shared.appended(), length);
+        if partial.filled < length {
+            let is_behind = partial.is_behind(self.shared.appended(), length);
             let step = if is_behind { URGENT_STEP_BYTES } else { STEP_BYTES };
-            let end = (making.filled + step).min(length);
-            blocks::fill(&making.file, making.filled..end)?;
-            making.filled = end;
-            self.making = Some(making);
+            let end = (partial.filled + step).min(length);
+            blocks::fill(&partial.file, partial.filled..end)?;
+            partial.filled = end;
+            self.partial = Some(partial);
             return Ok(if is_behind { Step::Urgent } else { Step::More });
         }
-        making.file.sync()?;
+        partial.file.sync()?;
         let disk = &self.shared.disk;
         let mut spares = self.shared.spares();
-        let segment = Segment::new(disk, spares.next, making.file, length);
+        let segment = Segment::new(disk, spares.next, partial.file, length);
         segment.set_filled(length);
-        spares.name(disk, NAME, segment)?;
+        spares.name(disk, TEMP_FILE, segment)?;
         Ok(Step::More)
     }
 
-    fn begin(&self, length: u64) -> io::Result<Making<D::File>> {
+    fn begin(&self, length: u64) -> io::Result<PartialSegment<D::File>> {
         let disk = &self.shared.disk;
-        let file = disk.create(NAME)?;
+        let file = disk.create(TEMP_FILE)?;
         file.allocate(length)?;
         let filled = if disk.overwrites_in_place() { 0 } else { length };
-        Ok(Making { file, filled, appended: self.shared.appended(), room: self.shared.room() })
+        Ok(PartialSegment { file, filled, appended: self.shared.appended(), headroom: self.shared.ready_bytes() })
     }
 }
 
@@ -163,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_urgent_when_the_log_uses_up_its_room_faster() {
+    fn a_segment_is_urgent_when_the_log_fills_faster_than_it_is_prepared() {
         // A file of 200 bytes, begun when the log had appended 100 bytes and had space for 1000 more.
         for (filled, appended, expected) in [
             (0, 100, false),
@@ -173,8 +174,8 @@ mod tests {
             (199, 1100, true),
             (200, 1100, false),
         ] {
-            let making = Making { file: (), filled, appended: 100, room: 1000 };
-            assert_eq!(making.is_behind(appended, 200), expected, "{filled} of 200 bytes, appended {appended}");
+            let partial = PartialSegment { file: (), filled, appended: 100, headroom: 1000 };
+            assert_eq!(partial.is_behind(appended, 200), expected, "{filled} of 200 bytes, appended {appended}");
         }
     }
 }

@@ -2,9 +2,9 @@
 
 use crate::disk::{Disk, DiskFile};
 use crate::format::{BATCH_HEAD, Kind, RECORD_HEAD, batch_head, record_head, record_length};
-use crate::index::Found;
+use crate::index::ReadStart;
 use crate::log::{Shared, Usage};
-use crate::number::{narrow, wide};
+use crate::number::{to_u64, to_usize};
 use crate::segment::Segment;
 use std::io;
 use std::ops::ControlFlow;
@@ -84,34 +84,34 @@ impl<D: Disk> Reader<D> {
 
 /// Shows the entries of one run.
 fn walk<F: DiskFile>(
-    found: &Found<F>,
+    found: &ReadStart<F>,
     from: u64,
     last: u64,
     each: &mut impl FnMut(u64, &[u8]) -> ControlFlow<()>,
 ) -> Result<ControlFlow<()>, ReadError> {
     let mut window = Window { segment: &found.segment, begin: 0, bytes: Vec::new() };
-    let (mut offset, mut batch_end) = (found.mark.offset, found.mark.batch_end);
-    let mut expected = found.mark.index;
+    let (mut offset, mut batch_end) = (found.seek_point.offset, found.seek_point.batch_end);
+    let mut expected = found.seek_point.index;
     while expected <= last {
         if offset == batch_end {
             let (length, _) = batch_head(window.get(offset, BATCH_HEAD)?).ok_or_else(|| window.damaged(offset))?;
-            batch_end = offset + wide(length);
-            offset += wide(BATCH_HEAD);
+            batch_end = offset + to_u64(length);
+            offset += to_u64(BATCH_HEAD);
             continue;
         }
         let (kind, index, body) =
             record_head(window.get(offset, RECORD_HEAD)?).ok_or_else(|| window.damaged(offset))?;
         let length = record_length(body);
-        if offset + wide(length) > batch_end || (kind == Kind::Entry && index != expected) {
+        if offset + to_u64(length) > batch_end || (kind == Kind::Entry && index != expected) {
             return Err(window.damaged(offset));
         }
         if kind == Kind::Entry {
             expected += 1;
-            if index >= from && each(index, window.get(offset + wide(RECORD_HEAD), body)?).is_break() {
+            if index >= from && each(index, window.get(offset + to_u64(RECORD_HEAD), body)?).is_break() {
                 return Ok(ControlFlow::Break(()));
             }
         }
-        offset += wide(length);
+        offset += to_u64(length);
     }
     Ok(ControlFlow::Continue(()))
 }
@@ -129,18 +129,18 @@ impl<F: DiskFile> Window<'_, F> {
     }
 
     fn get(&mut self, offset: u64, length: usize) -> Result<&[u8], ReadError> {
-        let end = offset + wide(length);
+        let end = offset + to_u64(length);
         if end > self.segment.length {
             return Err(self.damaged(offset));
         }
-        if offset < self.begin || end > self.begin + wide(self.bytes.len()) {
-            let ahead = WINDOW_BYTES.max(wide(length)).min(self.segment.length - offset);
-            self.bytes.resize(narrow(ahead), 0);
+        if offset < self.begin || end > self.begin + to_u64(self.bytes.len()) {
+            let ahead = WINDOW_BYTES.max(to_u64(length)).min(self.segment.length - offset);
+            self.bytes.resize(to_usize(ahead), 0);
             self.begin = offset;
             let read = self.segment.file.read_at(offset, &mut self.bytes);
             read.map_err(|source| ReadError::Disk { segment: self.segment.number, source })?;
         }
-        let at = narrow(offset - self.begin);
+        let at = to_usize(offset - self.begin);
         Ok(&self.bytes[at..at + length])
     }
 }

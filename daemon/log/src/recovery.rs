@@ -3,21 +3,21 @@
 use crate::Options;
 use crate::blocks;
 use crate::disk::{Disk, DiskFile};
-use crate::format::{ALIGNMENT, BATCH_HEAD, BLOCK, BatchPosition, HEADER, Head, Header, VERSION, batch_head};
+use crate::format::{ALIGNMENT, BATCH_HEAD, BLOCK, BatchPosition, HEADER, Header, ParsedHeader, VERSION, batch_head};
 use crate::index::Index;
-use crate::log::{End, Log, Shared};
+use crate::log::{Log, Shared, WriteCursor};
 use crate::mutant::{self, Mutant};
-use crate::number::{narrow, wide};
+use crate::number::{to_u64, to_usize};
 use crate::preparer::Preparer;
 use crate::reader::Reader;
-use crate::segment::{Name, Segment, Spares, segment_name};
+use crate::segment::{FileKind, Segment, Spares, segment_name};
 use crate::state::State;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 
 /// An open log.
-pub struct Opened<D: Disk> {
+pub struct OpenedLog<D: Disk> {
     /// Writes it.
     pub log: Log<D>,
     /// Reads it.
@@ -70,7 +70,7 @@ fn damaged(why: impl Into<String>) -> OpenError {
 
 impl OpenError {
     /// Adds which entries are not affected by the damage: those before this index.
-    fn before(self, next: u64) -> OpenError {
+    fn intact_before(self, next: u64) -> OpenError {
         match self {
             OpenError::Damaged { why } if next > 0 => {
                 OpenError::Damaged { why: format!("{why}; the entries up to index {} are undamaged", next - 1) }
@@ -80,25 +80,25 @@ impl OpenError {
     }
 }
 
-impl<D: Disk> Opened<D> {
+impl<D: Disk> OpenedLog<D> {
     /// Opens the log in this directory, or makes one in an empty directory. `salt` is random and used for a new log only.
     /// `progress` hears of the bytes that were read since it was last called.
-    pub fn open(disk: D, options: Options, salt: u64, progress: impl FnMut(u64)) -> Result<Opened<D>, OpenError> {
-        assert!(options.segment_bytes.is_multiple_of(wide(BLOCK)), "a segment has whole blocks");
+    pub fn open(disk: D, options: Options, salt: u64, progress: impl FnMut(u64)) -> Result<OpenedLog<D>, OpenError> {
+        assert!(options.segment_bytes.is_multiple_of(to_u64(BLOCK)), "a segment has whole blocks");
         let mut found = Files::find(&disk)?;
         if found.segments.is_empty() {
-            make_first(&disk, options, salt)?;
+            create_first_segment(&disk, options, salt)?;
             found = Files::find(&disk)?;
         }
-        Opened::read(disk, options, found, progress)
+        OpenedLog::read(disk, options, found, progress)
     }
 
-    fn read(disk: D, options: Options, found: Files, mut progress: impl FnMut(u64)) -> Result<Opened<D>, OpenError> {
-        let Files { segments: names, old } = found;
+    fn read(disk: D, options: Options, found: Files, mut progress: impl FnMut(u64)) -> Result<OpenedLog<D>, OpenError> {
+        let Files { segments: names, recyclable } = found;
         let mut files = BTreeMap::new();
         for number in names {
             let file = disk.open(&segment_name(number)).map_err(failed("open a segment"))?;
-            if !mutant::has(Mutant::TrustsCache) {
+            if !mutant::is_active(Mutant::TrustsCache) {
                 // An earlier process may have left data that was never flushed, or whose flush failed: what is read from here
                 // on must be on the disk.
                 file.sync().map_err(failed("flush a segment"))?;
@@ -129,12 +129,12 @@ impl<D: Disk> Opened<D> {
             progress(segment.length);
             read_into(&segment, &mut content)?;
             let read = replay.segment(Arc::new(segment), &content);
-            read.map_err(|error| error.before(replay.index.state.next))?;
+            read.map_err(|error| error.intact_before(replay.index.state.next))?;
         }
         let Replay { mut index, end } = replay;
         let end = end.expect("the newest segment is in use");
-        let torn = look_behind(&end, &content, &above).map_err(|error| error.before(index.state.next))?;
-        if let Some(missing) = index.missing() {
+        let torn = has_torn_tail(&end, &content, &above).map_err(|error| error.intact_before(index.state.next))?;
+        if let Some(missing) = index.first_missing() {
             return Err(damaged(format!("entry {missing} is missing")));
         }
         // The next entries are written there. The kernel keeps what was read in large pieces, and a write to one of them takes longer.
@@ -152,13 +152,13 @@ impl<D: Disk> Opened<D> {
         for number in files.keys().chain(above.keys()) {
             disk.remove(&segment_name(*number)).map_err(failed("remove an unused segment"))?;
         }
-        let mut spares = Spares::new(next, ready, old);
+        let mut spares = Spares::new(next, ready, recyclable);
         spares.retired = index.take_unused();
         let state = index.state.clone();
         let shared = Arc::new(Shared::new(disk, options, index, spares));
         let reader = Reader::new(shared.clone());
         let preparer = Preparer::new(shared.clone());
-        Ok(Opened { log: Log::new(shared, end), reader, preparer, state, torn })
+        Ok(OpenedLog { log: Log::new(shared, end), reader, preparer, state, torn })
     }
 }
 
@@ -167,7 +167,7 @@ impl<D: Disk> Opened<D> {
 pub fn peek<D: Disk>(disk: &D) -> Result<Option<State>, OpenError> {
     let names = disk.names().map_err(failed("list the files"))?;
     let mut files = BTreeMap::new();
-    for number in names.iter().filter_map(|name| Name::parse(name).number()) {
+    for number in names.iter().filter_map(|name| FileKind::parse(name).number()) {
         // It may have been purged since.
         let Ok(file) = disk.open(&segment_name(number)) else { continue };
         let length = file.length().map_err(failed("measure a segment"))?;
@@ -187,7 +187,7 @@ pub fn peek<D: Disk>(disk: &D) -> Result<Option<State>, OpenError> {
 /// The log, as far as its segments were read.
 struct Replay<F> {
     index: Index<F>,
-    end: Option<End<F>>,
+    end: Option<WriteCursor<F>>,
 }
 
 impl<F: DiskFile> Replay<F> {
@@ -204,7 +204,7 @@ impl<F: DiskFile> Replay<F> {
                 end.segment.number, end.offset, end.next_batch, header.previous_end, header.first_batch
             )));
         }
-        let (mut offset, mut next_batch) = (wide(HEADER), header.first_batch);
+        let (mut offset, mut next_batch) = (to_u64(HEADER), header.first_batch);
         while let Some(batch) = (BatchPosition { salt: header.salt, segment: number, offset }).batch(content)
             && batch.number == next_batch
         {
@@ -214,26 +214,26 @@ impl<F: DiskFile> Replay<F> {
             next_batch += 1;
         }
         segment.set_filled(blocks::filled_until(content, offset));
-        let at = narrow(offset);
+        let at = to_usize(offset);
         let block = content[at - at % BLOCK..at].to_vec();
-        self.end = Some(End { segment, offset, block, next_batch, salt: header.salt });
+        self.end = Some(WriteCursor { segment, offset, block, next_batch, salt: header.salt });
         Ok(())
     }
 }
 
 /// Whether the log ends in a torn write. A batch is begun only after the one before was flushed: if a later one is valid, the
 /// invalid one was damaged afterwards.
-fn look_behind<F: DiskFile>(
-    end: &End<F>,
+fn has_torn_tail<F: DiskFile>(
+    end: &WriteCursor<F>,
     content: &[u8],
     above: &BTreeMap<u64, Segment<F>>,
 ) -> Result<bool, OpenError> {
-    if mutant::has(Mutant::NeverSearches) {
+    if mutant::is_active(Mutant::StopsAtInvalidBatch) {
         return Ok(false);
     }
     let search = |segment: u64, content: &[u8], from: u64| -> Result<(), OpenError> {
-        for offset in (from..wide(content.len())).step_by(ALIGNMENT) {
-            let number = batch_head(&content[narrow(offset)..]).map(|(_, number)| number);
+        for offset in (from..to_u64(content.len())).step_by(ALIGNMENT) {
+            let number = batch_head(&content[to_usize(offset)..]).map(|(_, number)| number);
             if number.is_some_and(|number| number >= end.next_batch)
                 && let Some(batch) = (BatchPosition { salt: end.salt, segment, offset }).batch(content)
             {
@@ -247,12 +247,12 @@ fn look_behind<F: DiskFile>(
     };
     let is_begun = |content: &[u8]| batch_head(content).is_some_and(|(_, number)| number == end.next_batch);
     search(end.segment.number, content, end.offset)?;
-    let mut torn = is_begun(&content[narrow(end.offset)..]);
+    let mut torn = is_begun(&content[to_usize(end.offset)..]);
     for segment in above.values() {
         let content = read_whole(segment)?;
         search(segment.number, &content, 0)?;
         segment.set_filled(blocks::filled_until(&content, 0));
-        torn |= matches!(Header::decode(&content), Head::Header(header) if header.segment == segment.number);
+        torn |= matches!(Header::decode(&content), ParsedHeader::Header(header) if header.segment == segment.number);
     }
     Ok(torn)
 }
@@ -262,31 +262,31 @@ struct Files {
     /// Their numbers.
     segments: Vec<u64>,
     /// Names of purged segments that wait for reuse.
-    old: Vec<String>,
+    recyclable: Vec<String>,
 }
 
 impl Files {
     /// Removes what is not complete.
     fn find<D: Disk>(disk: &D) -> Result<Files, OpenError> {
-        let mut found = Files { segments: Vec::new(), old: Vec::new() };
+        let mut found = Files { segments: Vec::new(), recyclable: Vec::new() };
         for name in disk.names().map_err(failed("list the files"))? {
-            match Name::parse(&name) {
-                Name::Segment(number) => found.segments.push(number),
-                Name::Old => found.old.push(name),
-                Name::Temporary => disk.remove(&name).map_err(failed("remove an incomplete file"))?,
-                Name::Other => {}
+            match FileKind::parse(&name) {
+                FileKind::Segment(number) => found.segments.push(number),
+                FileKind::Old => found.recyclable.push(name),
+                FileKind::Temporary => disk.remove(&name).map_err(failed("remove an incomplete file"))?,
+                FileKind::Other => {}
             }
         }
-        found.old.sort_unstable();
+        found.recyclable.sort_unstable();
         Ok(found)
     }
 }
 
 /// The first segment gets its name when its first batch is durable: a log whose files hold no valid one is damaged.
-fn make_first<D: Disk>(disk: &D, options: Options, salt: u64) -> Result<(), OpenError> {
-    const NAME: &str = "first.tmp";
+fn create_first_segment<D: Disk>(disk: &D, options: Options, salt: u64) -> Result<(), OpenError> {
+    const TEMP_FILE: &str = "first.tmp";
     let make = || {
-        let file = disk.create(NAME)?;
+        let file = disk.create(TEMP_FILE)?;
         file.allocate(options.segment_bytes)?;
         if disk.overwrites_in_place() {
             blocks::fill(&file, 0..options.segment_bytes)?;
@@ -295,10 +295,10 @@ fn make_first<D: Disk>(disk: &D, options: Options, salt: u64) -> Result<(), Open
         let mut first = header.encode().to_vec();
         first.extend_from_slice(&[0; BATCH_HEAD]);
         State::default().put(&mut first);
-        BatchPosition { salt, segment: 1, offset: wide(HEADER) }.seal(&mut first[HEADER..], 1);
+        BatchPosition { salt, segment: 1, offset: to_u64(HEADER) }.seal(&mut first[HEADER..], 1);
         file.write_at(0, &first)?;
         file.sync()?;
-        disk.rename(NAME, &segment_name(1))?;
+        disk.rename(TEMP_FILE, &segment_name(1))?;
         disk.sync()
     };
     make().map_err(failed("make the first segment"))
@@ -308,42 +308,42 @@ fn make_first<D: Disk>(disk: &D, options: Options, salt: u64) -> Result<(), Open
 fn newest<F: DiskFile>(files: &BTreeMap<u64, Segment<F>>) -> Result<u64, OpenError> {
     for segment in files.values().rev() {
         let mut head = vec![0; HEADER];
-        if segment.length < wide(BLOCK) {
+        if segment.length < to_u64(BLOCK) {
             continue;
         }
         segment.file.read_at(0, &mut head).map_err(failed("read a segment"))?;
         match Header::decode(&head) {
-            Head::Newer(found) => return Err(OpenError::Newer { segment: segment.number, found }),
-            Head::Header(header) if header.segment == segment.number => {
+            ParsedHeader::Newer(found) => return Err(OpenError::Newer { segment: segment.number, found }),
+            ParsedHeader::Header(header) if header.segment == segment.number => {
                 // Its first batch was written together with the header, and may be torn.
-                let place = BatchPosition { salt: header.salt, segment: header.segment, offset: wide(HEADER) };
+                let position = BatchPosition { salt: header.salt, segment: header.segment, offset: to_u64(HEADER) };
                 let content = read_whole(segment)?;
-                if place.batch(&content).is_some_and(|batch| batch.number == header.first_batch) {
+                if position.batch(&content).is_some_and(|batch| batch.number == header.first_batch) {
                     return Ok(segment.number);
                 }
             }
-            Head::Header(_) | Head::None => {}
+            ParsedHeader::Header(_) | ParsedHeader::None => {}
         }
     }
     Err(damaged("no segment has a valid beginning"))
 }
 
 fn read_whole<F: DiskFile>(segment: &Segment<F>) -> Result<Vec<u8>, OpenError> {
-    let mut content = vec![0; narrow(segment.length)];
+    let mut content = vec![0; to_usize(segment.length)];
     read_into(segment, &mut content)?;
     Ok(content)
 }
 
 /// Reads a segment into a buffer that may have been used before. The page faults of a new one cost more than the read.
 fn read_into<F: DiskFile>(segment: &Segment<F>, content: &mut Vec<u8>) -> Result<(), OpenError> {
-    content.resize(narrow(segment.length), 0);
+    content.resize(to_usize(segment.length), 0);
     segment.file.read_at(0, content).map_err(failed("read a segment"))
 }
 
 fn header_of(segment: u64, content: &[u8]) -> Result<Header, OpenError> {
     match Header::decode(content) {
-        Head::Header(header) if header.segment == segment => Ok(header),
-        Head::Newer(found) => Err(OpenError::Newer { segment, found }),
-        Head::Header(_) | Head::None => Err(damaged(format!("segment {segment} has no valid header"))),
+        ParsedHeader::Header(header) if header.segment == segment => Ok(header),
+        ParsedHeader::Newer(found) => Err(OpenError::Newer { segment, found }),
+        ParsedHeader::Header(_) | ParsedHeader::None => Err(damaged(format!("segment {segment} has no valid header"))),
     }
 }

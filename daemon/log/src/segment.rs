@@ -8,22 +8,22 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-const SEGMENT: &str = ".wal";
+const SEGMENT_SUFFIX: &str = ".wal";
 /// A purged segment that waits for reuse.
-const OLD: &str = ".old";
+const RECYCLABLE_SUFFIX: &str = ".old";
 /// A file that is not complete; what a crash leaves of it is removed.
-const TEMPORARY: &str = ".tmp";
+const TEMP_SUFFIX: &str = ".tmp";
 /// Filled at a time in a segment that was not ready when the writer needed it.
 const LATE_STEP_BYTES: u64 = 1 << 20;
 /// Segments that are ready besides the one in use, if the writer is slow and if it is fast.
 const READY_MIN: usize = 1;
 const READY_MAX: usize = 4;
 /// After so many segments that were ready in time, one less is kept ready.
-const IN_TIME_MAX: u32 = 32;
+const ON_TIME_STREAK_MAX: u32 = 32;
 
 /// The kind of a file of the log, by its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Name {
+pub(crate) enum FileKind {
     Segment(u64),
     Old,
     Temporary,
@@ -31,27 +31,27 @@ pub(crate) enum Name {
     Other,
 }
 
-impl Name {
-    pub(crate) fn parse(name: &str) -> Name {
-        if name.ends_with(TEMPORARY) {
-            return Name::Temporary;
+impl FileKind {
+    pub(crate) fn parse(name: &str) -> FileKind {
+        if name.ends_with(TEMP_SUFFIX) {
+            return FileKind::Temporary;
         }
-        if name.ends_with(OLD) {
-            return Name::Old;
+        if name.ends_with(RECYCLABLE_SUFFIX) {
+            return FileKind::Old;
         }
-        let number = name.strip_suffix(SEGMENT).filter(|digits| digits.len() == 20);
-        number.and_then(|digits| digits.parse().ok()).map_or(Name::Other, Name::Segment)
+        let number = name.strip_suffix(SEGMENT_SUFFIX).filter(|digits| digits.len() == 20);
+        number.and_then(|digits| digits.parse().ok()).map_or(FileKind::Other, FileKind::Segment)
     }
 
     /// Number of the segment.
     pub(crate) fn number(self) -> Option<u64> {
-        if let Name::Segment(number) = self { Some(number) } else { None }
+        if let FileKind::Segment(number) = self { Some(number) } else { None }
     }
 }
 
 /// The name of a segment in use.
 pub(crate) fn segment_name(number: u64) -> String {
-    format!("{number:020}{SEGMENT}")
+    format!("{number:020}{SEGMENT_SUFFIX}")
 }
 
 /// One segment file.
@@ -80,7 +80,7 @@ impl<F: DiskFile> Segment<F> {
     /// Makes sure that the blocks before `end` were written. In a segment that was ready in time this costs nothing.
     pub(crate) fn fill(&self, end: u64) -> io::Result<()> {
         let filled = self.filled.load(Ordering::Relaxed);
-        if end <= filled || mutant::has(Mutant::SkipsFilling) {
+        if end <= filled || mutant::is_active(Mutant::SkipsFilling) {
             return Ok(());
         }
         let end = end.max(filled + LATE_STEP_BYTES).min(self.length);
@@ -98,46 +98,56 @@ pub(crate) struct Spares<F> {
     /// In order; the first is the one after the segment in use.
     pub(crate) ready: VecDeque<Segment<F>>,
     /// Names of purged segments.
-    pub(crate) old: Vec<String>,
+    pub(crate) recyclable: Vec<String>,
     /// Purged; readers may still hold them.
     pub(crate) retired: Vec<Arc<Segment<F>>>,
     /// How often the writer had to make a segment itself.
-    pub(crate) late: u64,
+    pub(crate) late_count: u64,
     /// How many purged segments were used again.
     pub(crate) recycled: u64,
     /// The log was dropped.
     pub(crate) closed: bool,
     /// How many segments are kept ready.
-    wanted: usize,
-    /// How many were ready in time since `wanted` changed.
-    in_time: u32,
+    ready_target: usize,
+    /// How many were ready in time since `ready_target` changed.
+    on_time_streak: u32,
 }
 
 impl<F: DiskFile> Spares<F> {
-    pub(crate) fn new(next: u64, ready: VecDeque<Segment<F>>, old: Vec<String>) -> Spares<F> {
-        let (retired, late, recycled, in_time) = Default::default();
-        Spares { next, ready, old, retired, late, recycled, closed: false, wanted: READY_MIN, in_time }
+    pub(crate) fn new(next: u64, ready: VecDeque<Segment<F>>, recyclable: Vec<String>) -> Spares<F> {
+        let (retired, late_count, recycled, on_time_streak) = Default::default();
+        Spares {
+            next,
+            ready,
+            recyclable,
+            retired,
+            late_count,
+            recycled,
+            closed: false,
+            ready_target: READY_MIN,
+            on_time_streak,
+        }
     }
 
     /// Whether as many segments are ready as the writer may need soon.
-    pub(crate) fn is_stocked(&self) -> bool {
-        self.ready.len() >= self.wanted
+    pub(crate) fn has_enough(&self) -> bool {
+        self.ready.len() >= self.ready_target
     }
 
     /// Lowers the number of prepared segments to one, because the disk is full. Returns whether that one is ready.
-    pub(crate) fn want_less(&mut self) -> bool {
-        self.wanted = READY_MIN;
-        self.is_stocked()
+    pub(crate) fn lower_target(&mut self) -> bool {
+        self.ready_target = READY_MIN;
+        self.has_enough()
     }
 
     /// A writer that has used up what was ready gets more of it from now on.
     fn adapt(&mut self, ran_out: bool) {
-        self.in_time = if ran_out { 0 } else { self.in_time + 1 };
+        self.on_time_streak = if ran_out { 0 } else { self.on_time_streak + 1 };
         if ran_out {
-            self.wanted = (self.wanted + 1).min(READY_MAX);
-        } else if self.in_time == IN_TIME_MAX {
-            self.wanted = (self.wanted - 1).max(READY_MIN);
-            self.in_time = 0;
+            self.ready_target = (self.ready_target + 1).min(READY_MAX);
+        } else if self.on_time_streak == ON_TIME_STREAK_MAX {
+            self.ready_target = (self.ready_target - 1).max(READY_MIN);
+            self.on_time_streak = 0;
         }
     }
 
@@ -149,8 +159,8 @@ impl<F: DiskFile> Spares<F> {
     /// allocated: the writer fills it part by part.
     pub(crate) fn take<D: Disk<File = F>>(&mut self, disk: &D, length: u64) -> Result<Segment<F>, SpaceError> {
         let ran_out = self.ready.is_empty();
-        if ran_out && !self.name_old(disk).map_err(SpaceError::of)? {
-            self.make_late(disk, length)?;
+        if ran_out && !self.recycle_next(disk).map_err(SpaceError::of)? {
+            self.create_on_demand(disk, length)?;
         }
         let first = self.ready.front_mut().expect("one was there or was made");
         if first.length < length {
@@ -166,8 +176,8 @@ impl<F: DiskFile> Spares<F> {
         self.ready.push_front(segment);
     }
 
-    fn make_late<D: Disk<File = F>>(&mut self, disk: &D, length: u64) -> Result<(), SpaceError> {
-        let name = format!("late{TEMPORARY}");
+    fn create_on_demand<D: Disk<File = F>>(&mut self, disk: &D, length: u64) -> Result<(), SpaceError> {
+        let name = format!("late{TEMP_SUFFIX}");
         let file = disk.create(&name).map_err(SpaceError::of)?;
         if let Err(error) = file.allocate(length) {
             // The log needs the file's space now. If the removal fails, the next start removes the file.
@@ -177,7 +187,7 @@ impl<F: DiskFile> Spares<F> {
         file.sync().map_err(SpaceError::Failed)?;
         let segment = Segment::new(disk, self.next, file, length);
         self.name(disk, &name, segment).map_err(SpaceError::of)?;
-        self.late += 1;
+        self.late_count += 1;
         Ok(())
     }
 
@@ -186,7 +196,7 @@ impl<F: DiskFile> Spares<F> {
         assert!(segment.number == self.next, "segment {} where {} was expected", segment.number, self.next);
         disk.rename(from, &segment_name(self.next))?;
         // Else a crash could take the name away from a file that entries were acknowledged in.
-        if !mutant::has(Mutant::NameNotDurable) {
+        if !mutant::is_active(Mutant::NameNotDurable) {
             disk.sync()?;
         }
         self.ready.push_back(segment);
@@ -196,33 +206,33 @@ impl<F: DiskFile> Spares<F> {
 
     /// Makes a purged segment the next one, if there is any. Its content is not touched: nothing in it is valid under the
     /// new number.
-    pub(crate) fn name_old<D: Disk<File = F>>(&mut self, disk: &D) -> io::Result<bool> {
-        let Some(name) = self.old.last().cloned() else { return Ok(false) };
+    pub(crate) fn recycle_next<D: Disk<File = F>>(&mut self, disk: &D) -> io::Result<bool> {
+        let Some(name) = self.recyclable.last().cloned() else { return Ok(false) };
         let file = disk.open(&name)?;
         let length = file.length()?;
         let segment = Segment::new(disk, self.next, file, length);
         // Only such files wait for reuse.
         segment.set_filled(length);
         self.name(disk, &name, segment)?;
-        self.old.pop();
+        self.recyclable.pop();
         self.recycled += 1;
         Ok(true)
     }
 
     /// A purged segment whose blocks were all written goes: into reuse, or for good. A reader that still holds it can read on:
     /// what it reads must not be overwritten.
-    pub(crate) fn put_away<D: Disk<File = F>>(
+    pub(crate) fn recycle_or_remove<D: Disk<File = F>>(
         &mut self,
         disk: &D,
         segment: Arc<Segment<F>>,
         old_max: usize,
     ) -> io::Result<()> {
         let name = segment_name(segment.number);
-        let unused = Arc::into_inner(segment).is_some() || mutant::has(Mutant::RecyclesHeldSegment);
-        if unused && self.old.len() < old_max {
-            let old = name.replace(SEGMENT, OLD);
+        let unused = Arc::into_inner(segment).is_some() || mutant::is_active(Mutant::RecyclesHeldSegment);
+        if unused && self.recyclable.len() < old_max {
+            let old = name.replace(SEGMENT_SUFFIX, RECYCLABLE_SUFFIX);
             disk.rename(&name, &old)?;
-            self.old.push(old);
+            self.recyclable.push(old);
             return Ok(());
         }
         disk.remove(&name)
@@ -259,18 +269,18 @@ mod tests {
     fn the_name_determines_the_kind_of_a_file() {
         assert_eq!(segment_name(7), "00000000000000000007.wal");
         let table = [
-            ("00000000000000000007.wal", Name::Segment(7)),
-            ("18446744073709551615.wal", Name::Segment(u64::MAX)),
-            ("99999999999999999999.wal", Name::Other),
-            ("7.wal", Name::Other),
-            ("+0000000000000000007.wal", Name::Segment(7)),
-            ("00000000000000000007.old", Name::Old),
-            ("prepared.tmp", Name::Temporary),
-            ("00000000000000000007.wal.tmp", Name::Temporary),
-            ("README", Name::Other),
+            ("00000000000000000007.wal", FileKind::Segment(7)),
+            ("18446744073709551615.wal", FileKind::Segment(u64::MAX)),
+            ("99999999999999999999.wal", FileKind::Other),
+            ("7.wal", FileKind::Other),
+            ("+0000000000000000007.wal", FileKind::Segment(7)),
+            ("00000000000000000007.old", FileKind::Old),
+            ("prepared.tmp", FileKind::Temporary),
+            ("00000000000000000007.wal.tmp", FileKind::Temporary),
+            ("README", FileKind::Other),
         ];
         for (name, expected) in table {
-            assert_eq!(Name::parse(name), expected, "{name}");
+            assert_eq!(FileKind::parse(name), expected, "{name}");
         }
     }
 }

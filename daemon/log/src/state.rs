@@ -1,7 +1,7 @@
 //! Everything that the log holds beside its entries: small values, of which the newest counts.
 
 use crate::format::{Kind, put_record, u64_at};
-use crate::number::wide;
+use crate::number::to_u64;
 
 /// Values that a log can hold, numbered from 0.
 const VALUES_MAX: usize = 8;
@@ -72,7 +72,7 @@ impl State {
 
 /// Length and one, then the bytes; 0 for nothing.
 fn put_optional(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
-    out.extend_from_slice(&bytes.map_or(0, |bytes| wide(bytes.len()) + 1).to_le_bytes());
+    out.extend_from_slice(&bytes.map_or(0, |bytes| to_u64(bytes.len()) + 1).to_le_bytes());
     out.extend_from_slice(bytes.unwrap_or_default());
 }
 

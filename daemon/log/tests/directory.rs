@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
-use konsul_log::{Batch, Directory, Opened, Options, Position};
+use konsul_log::{Batch, Directory, OpenedLog, Options, Position};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::thread;
@@ -10,20 +10,20 @@ use std::thread;
 const OPTIONS: Options = Options { segment_bytes: 256 << 10, recycled_max: 4 };
 const ENTRIES: u64 = 3_000;
 /// Entries that stay in the log.
-const KEPT: u64 = 500;
+const RETAINED_ENTRIES: u64 = 500;
 
 fn body(index: u64) -> Vec<u8> {
     index.to_le_bytes().repeat(40)
 }
 
-fn open(path: &Path) -> Opened<Directory> {
-    Opened::open(Directory::open(path).unwrap(), OPTIONS, 7, |_| {}).unwrap()
+fn open(path: &Path) -> OpenedLog<Directory> {
+    OpenedLog::open(Directory::open(path).unwrap(), OPTIONS, 7, |_| {}).unwrap()
 }
 
 #[test]
 fn entries_are_written_read_purged_and_found_again() {
     let dir = tempfile::tempdir().unwrap();
-    let Opened { mut log, reader, mut preparer, .. } = open(dir.path());
+    let OpenedLog { mut log, reader, mut preparer, .. } = open(dir.path());
     preparer.finish().unwrap();
     let preparing = thread::spawn(move || preparer.run(|error| panic!("{error}")));
     let reading = thread::spawn(move || {
@@ -43,8 +43,8 @@ fn entries_are_written_read_purged_and_found_again() {
     let mut batch = Batch::new();
     for index in 0..ENTRIES {
         batch.entry(index, |out| out.extend_from_slice(&body(index)));
-        if index > KEPT && index % 100 == 99 {
-            batch.purge(&Position { index: index - KEPT, id: vec![1] });
+        if index > RETAINED_ENTRIES && index % 100 == 99 {
+            batch.purge(&Position { index: index - RETAINED_ENTRIES, id: vec![1] });
         }
         log.write(&mut batch).unwrap();
     }
@@ -54,15 +54,18 @@ fn entries_are_written_read_purged_and_found_again() {
     drop(log);
     preparing.join().unwrap();
 
-    let Opened { reader, state, torn, .. } = open(dir.path());
-    assert_eq!((state.next, state.purged.map(|upto| upto.index), torn), (ENTRIES, Some(ENTRIES - KEPT - 1), false));
-    assert_eq!(reader.first(), Some(ENTRIES - KEPT));
+    let OpenedLog { reader, state, torn, .. } = open(dir.path());
+    assert_eq!(
+        (state.next, state.purged.map(|upto| upto.index), torn),
+        (ENTRIES, Some(ENTRIES - RETAINED_ENTRIES - 1), false)
+    );
+    assert_eq!(reader.first(), Some(ENTRIES - RETAINED_ENTRIES));
     let mut count = 0;
-    let read = reader.read(ENTRIES - KEPT, u64::MAX, |index, found| {
+    let read = reader.read(ENTRIES - RETAINED_ENTRIES, u64::MAX, |index, found| {
         assert_eq!(found, body(index));
         count += 1;
         ControlFlow::Continue(())
     });
     read.unwrap();
-    assert_eq!(count, KEPT);
+    assert_eq!(count, RETAINED_ENTRIES);
 }

@@ -2,8 +2,8 @@
 //!
 //! Functions that decide by time take a [`Timestamp`], so that tests control the time. Only the owners of loops read the [`Clock`].
 
-pub mod places;
 pub mod rate;
+pub mod slots;
 
 use konsul_api::time::millis;
 use rustix::time::{ClockId, clock_gettime};
@@ -28,15 +28,15 @@ pub struct Clock {
 
 /// Determines whether ages that other clocks measured are reliable. Most clocks stop while the machine is suspended.
 #[derive(Debug, Clone, Copy)]
-pub struct Wakefulness {
+pub struct SuspendDetector {
     /// How long the machine had been suspended at the last check.
     suspended: Duration,
     /// The time, without suspensions, at which a check noticed a new suspension.
-    noticed: Option<Duration>,
+    detected_at: Option<Duration>,
 }
 
 /// Reading two clocks takes a moment. No machine is suspended for less than this.
-const SUSPENDED_MIN: Duration = Duration::from_millis(10);
+const SUSPEND_THRESHOLD: Duration = Duration::from_millis(10);
 
 fn read(clock: ClockId) -> Duration {
     let now = clock_gettime(clock);
@@ -44,24 +44,24 @@ fn read(clock: ClockId) -> Duration {
     Duration::new(u64::try_from(now.tv_sec).unwrap_or(0), u32::try_from(now.tv_nsec).unwrap_or(0))
 }
 
-impl Wakefulness {
-    pub fn start() -> Wakefulness {
+impl SuspendDetector {
+    pub fn start() -> SuspendDetector {
         let awake = read(ClockId::Monotonic);
-        Wakefulness { suspended: read(ClockId::Boottime).saturating_sub(awake), noticed: None }
+        SuspendDetector { suspended: read(ClockId::Boottime).saturating_sub(awake), detected_at: None }
     }
 
     /// Returns whether the machine was not suspended during this time before now.
-    pub fn lasted(&mut self, age: Duration) -> bool {
+    pub fn was_awake_for(&mut self, age: Duration) -> bool {
         let awake = read(ClockId::Monotonic);
-        self.lasted_at(age, awake, read(ClockId::Boottime))
+        self.was_awake_at(age, awake, read(ClockId::Boottime))
     }
 
-    fn lasted_at(&mut self, age: Duration, awake: Duration, booted: Duration) -> bool {
+    fn was_awake_at(&mut self, age: Duration, awake: Duration, booted: Duration) -> bool {
         let suspended = booted.saturating_sub(awake);
-        if suspended > self.suspended + SUSPENDED_MIN {
-            (self.suspended, self.noticed) = (suspended, Some(awake));
+        if suspended > self.suspended + SUSPEND_THRESHOLD {
+            (self.suspended, self.detected_at) = (suspended, Some(awake));
         }
-        self.noticed.is_none_or(|noticed| awake.saturating_sub(age) > noticed)
+        self.detected_at.is_none_or(|noticed| awake.saturating_sub(age) > noticed)
     }
 }
 
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_later_look_never_reads_less() {
+    fn the_clock_is_monotonic() {
         let clock = Clock::start();
         let first = clock.now();
         let second = clock.now();
@@ -153,14 +153,14 @@ mod tests {
     }
 
     #[test]
-    fn an_age_that_reaches_back_before_a_suspension_is_not_believed() {
+    fn an_age_that_spans_a_suspension_is_not_trusted() {
         let at = Duration::from_secs;
-        let mut clock = Wakefulness { suspended: at(1), noticed: None };
-        assert!(clock.lasted_at(at(5), at(100), at(101)));
+        let mut clock = SuspendDetector { suspended: at(1), detected_at: None };
+        assert!(clock.was_awake_at(at(5), at(100), at(101)));
         // An hour passed, but the clock that measured the age was stopped.
-        assert!(!clock.lasted_at(at(1), at(101), at(3702)));
-        assert!(!clock.lasted_at(at(3), at(103), at(3704)));
-        assert!(clock.lasted_at(at(1), at(103), at(3704)));
+        assert!(!clock.was_awake_at(at(1), at(101), at(3702)));
+        assert!(!clock.was_awake_at(at(3), at(103), at(3704)));
+        assert!(clock.was_awake_at(at(1), at(103), at(3704)));
     }
 
     #[test]

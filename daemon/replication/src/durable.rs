@@ -99,11 +99,11 @@ pub fn remove(path: &Path) -> Result<bool, DurableError> {
 /// Creates a directory with its missing parents. Only its owner can access it from now on, even if it existed before.
 pub fn private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    keep_private(path, 0o700)
+    restrict_mode(path, 0o700)
 }
 
 /// Removes all permissions beyond `mode`. A file of another user is not changed, because its owner decides.
-pub fn keep_private(path: &Path, mode: u32) -> io::Result<()> {
+pub fn restrict_mode(path: &Path, mode: u32) -> io::Result<()> {
     let found = fs::metadata(path)?.permissions().mode() & 0o777;
     if found & !mode == 0 {
         return Ok(());
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_are_for_their_owner_alone_also_those_that_were_open_before() {
+    fn new_and_existing_directories_become_private() {
         let dir = tempfile::tempdir().unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         let (made, open) = (dir.path().join("a/b"), dir.path().join("open"));

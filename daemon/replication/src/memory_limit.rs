@@ -7,7 +7,7 @@ use std::path::Path;
 pub fn bytes() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| machine_bytes(&text));
-    group_bytes(Path::new("/sys/fs/cgroup"), &groups).into_iter().chain(machine).min()
+    cgroup_bytes(Path::new("/sys/fs/cgroup"), &groups).into_iter().chain(machine).min()
 }
 
 fn machine_bytes(meminfo: &str) -> Option<u64> {
@@ -17,7 +17,7 @@ fn machine_bytes(meminfo: &str) -> Option<u64> {
 
 /// Returns the lowest memory limit of the control groups in `groups`, the content of /proc/self/cgroup, and of their parents.
 /// `MemoryHigh=` counts as a limit, because the kernel slows the process down beyond it.
-fn group_bytes(root: &Path, groups: &str) -> Option<u64> {
+fn cgroup_bytes(root: &Path, groups: &str) -> Option<u64> {
     let limits = groups.lines().flat_map(|line| {
         let mut fields = line.splitn(3, ':').skip(1);
         let (controllers, path) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_limit_around_the_process_counts() {
+    fn the_lowest_limit_of_all_parent_cgroups_applies() {
         let root = tempfile::tempdir().unwrap();
         let put = |file: &str, text: &str| {
             let path = root.path().join(file);
@@ -60,7 +60,7 @@ mod tests {
             ("", None),
         ];
         for (groups, expected) in table {
-            assert_eq!(group_bytes(root.path(), groups), expected, "{groups:?}");
+            assert_eq!(cgroup_bytes(root.path(), groups), expected, "{groups:?}");
         }
         assert_eq!(machine_bytes("MemFree: 1 kB\nMemTotal:       24685340 kB\n"), Some(24_685_340 << 10));
     }

@@ -13,12 +13,12 @@ openraft::declare_raft_types!(
 );
 
 /// A member whose flush takes up to this time is slow, but counts as working.
-pub const FLUSH_MAX: Duration = Duration::from_secs(5);
+pub const FLUSH_TIME_MAX: Duration = Duration::from_secs(5);
 /// Shortest time limit for a heartbeat, a pre-vote and the announcement of a transfer. It covers a new connection to a distant member. A late
 /// response does not weaken the lease, which counts from the time of the request.
 pub const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// Time limit for a vote. The voter may have to finish another flush before it flushes its vote.
-pub const VOTE_TIMEOUT: Duration = FLUSH_MAX.saturating_mul(2);
+pub const VOTE_TIMEOUT: Duration = FLUSH_TIME_MAX.saturating_mul(2);
 
 /// The runtime `R`, except that no timeout is shorter than [`VOTE_TIMEOUT`].
 ///

@@ -83,7 +83,7 @@ pub struct FilterError {
 /// The relay of this process, if it logs to the journal.
 static RELAY: OnceLock<Relay> = OnceLock::new();
 /// Time limit for sending pending lines when the process ends.
-const FLUSH: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl FromStr for LogFilter {
     type Err = BadFilter;
@@ -152,14 +152,14 @@ pub fn filter(filter: &LogFilter) -> Result<(), FilterError> {
 }
 
 /// Prints a message to stderr before logging starts. A closed stderr is not an error.
-pub fn tell(text: &str) {
+pub fn print_early(text: &str) {
     drop(writeln!(io::stderr(), "konsuld: {text}"));
 }
 
-/// Waits until the journal has received the logged lines, but not longer than `FLUSH`. Called before the process ends.
+/// Waits until the journal has received the logged lines, but not longer than `FLUSH_TIMEOUT`. Called before the process ends.
 pub fn flush() {
     if let Some(relay) = RELAY.get() {
-        relay.flush(FLUSH);
+        relay.flush(FLUSH_TIMEOUT);
     }
 }
 
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_may_have_its_own_level() {
+    fn a_module_may_have_its_own_level() {
         assert_eq!(logged(LogFormat::Json, false, "info,konsuld::telemetry=debug").lines().count(), 2);
         assert_eq!(logged(LogFormat::Json, false, "info,konsuld::telemetry=warn").lines().count(), 0);
         assert_eq!(logged(LogFormat::Json, false, "off,konsuld=info").lines().count(), 1);
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_that_has_moved_is_selected_by_its_former_name() {
+    fn a_moved_module_is_selected_by_its_former_name() {
         let filter: LogFilter = "info,konsuld::agent=debug,konsuld::http::kv=debug".parse().unwrap();
         let is_selected = |part| filter.targets().would_enable(part, &tracing::Level::DEBUG);
         assert!(is_selected("konsuld::checks::runner") && is_selected("konsuld::http::routes::kv"));

@@ -1,6 +1,6 @@
 //! Clients that write and read during the faults. Each writes its own keys with ascending numbers, and reads the keys of all.
 
-use crate::cluster::{Cluster, LEASE, Running};
+use crate::cluster::{Cluster, LEASE_DURATION, RunningNode};
 use crate::event::Event;
 use crate::mutant::Mutant;
 use crate::network::Node;
@@ -19,7 +19,7 @@ use std::time::Duration;
 /// Pause between two requests of one client.
 const PAUSE_US: std::ops::Range<u64> = 500..20_000;
 /// The outcome of a write is unknown after this time.
-pub(crate) const WRITE_LIMIT: Duration = Duration::from_secs(2);
+pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Data that all clients share.
 #[derive(Clone)]
@@ -90,16 +90,16 @@ impl Clients {
     }
 
     /// Writes a number. Returns whether the write was acknowledged; if not, its outcome is unknown.
-    pub(crate) async fn write(&self, node: &Running, key: String, number: u64) -> bool {
+    pub(crate) async fn write(&self, node: &RunningNode, key: String, number: u64) -> bool {
         let oracle = &self.cluster.oracle;
-        oracle.see(Event::WriteBegan { key: key.clone(), number });
+        oracle.record(Event::WriteBegan { key: key.clone(), number });
         let value = number.to_string();
         let mut command = Vec::new();
         Command::Kv(KvWrite::Set { key: key.as_bytes(), value: value.as_bytes(), flags: 0 }).encode(&mut command);
         let write = node.raft.client_write(Proposal(node.machine.entry(&command)));
-        match SimRuntime::timeout(WRITE_LIMIT, write).await {
+        match SimRuntime::timeout(WRITE_TIMEOUT, write).await {
             Ok(Ok(_)) => {
-                oracle.see(Event::WriteAcknowledged { key, number });
+                oracle.record(Event::WriteAcknowledged { key, number });
                 true
             }
             Ok(Err(_)) | Err(_) => false,
@@ -107,25 +107,25 @@ impl Clients {
     }
 
     /// Performs a linearizable read on any node.
-    async fn read(&self, node: &Running, key: String, by_lease: bool) {
+    async fn read(&self, node: &RunningNode, key: String, by_lease: bool) {
         let read = self.reads.fetch_add(1, Ordering::SeqCst);
         let oracle = &self.cluster.oracle;
-        oracle.see(Event::ReadBegan { read, node: node.id, key: key.clone() });
+        oracle.record(Event::ReadBegan { read, node: node.id, key: key.clone() });
         if !self.is_current(node, by_lease).await {
             return;
         }
         if let Ok(number) = node.machine.number(&key) {
-            oracle.see(Event::ReadEnded { read, node: node.id, key, number });
+            oracle.record(Event::ReadEnded { read, node: node.id, key, number });
         }
     }
 
     /// Waits until this node has applied everything that was committed at the time of the call. Returns whether it succeeded.
-    pub(crate) async fn is_current(&self, node: &Running, by_lease: bool) -> bool {
-        if node.disks.is_own_put_back() {
+    pub(crate) async fn is_current(&self, node: &RunningNode, by_lease: bool) -> bool {
+        if node.disks.is_own_rolled_back() {
             return false;
         }
         let policy = if by_lease { ReadPolicy::LeaseRead } else { ReadPolicy::ReadIndex };
-        let option = LinearizerOption::from(policy).with_wait_timeout(LEASE);
+        let option = LinearizerOption::from(policy).with_wait_timeout(LEASE_DURATION);
         if node.leads() {
             if self.cluster.mutant == Mutant::ReadsUnasked {
                 return true;
@@ -134,11 +134,11 @@ impl Clients {
         }
         let Some(leader) = node.leader() else { return false };
         let ask = |there: Node| async move {
-            let asked = there.raft.get_read_linearizer(option).await.map_err(|error| error.to_string())?;
-            Ok(asked.read_log_id().index())
+            let requested = there.raft.get_read_linearizer(option).await.map_err(|error| error.to_string())?;
+            Ok(requested.read_log_id().index())
         };
-        let from = (node.id, node.life);
-        let Ok(index) = self.cluster.network.ask(from, leader, WRITE_LIMIT, ask).await else { return false };
-        node.raft.wait(Some(WRITE_LIMIT)).applied_index_at_least(Some(index), "read index").await.is_ok()
+        let from = (node.id, node.incarnation);
+        let Ok(index) = self.cluster.network.call(from, leader, WRITE_TIMEOUT, ask).await else { return false };
+        node.raft.wait(Some(WRITE_TIMEOUT)).applied_index_at_least(Some(index), "read index").await.is_ok()
     }
 }

@@ -9,7 +9,7 @@ use crate::oracle::Oracle;
 use crate::sessions;
 use crate::types::{now, sleep, spawn};
 use futures_util::future::{join, join_all};
-use konsul_replication::peer::Disks;
+use konsul_replication::peer::DiskStates;
 use konsul_replication::raft::{QuorumContact, RaftConfig, Timing};
 use konsul_replication::raft_types::NodeInfo;
 use openraft::{Config, ServerState};
@@ -20,19 +20,19 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// The lease in konsuld's default timing.
-pub(crate) const LEASE: Duration = Timing::LAN.election_max;
+pub(crate) const LEASE_DURATION: Duration = Timing::LAN.election_max;
 
 /// A running node.
 #[derive(Clone)]
-pub(crate) struct Running {
+pub(crate) struct RunningNode {
     pub(crate) id: u64,
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     pub(crate) raft: Raft,
     pub(crate) machine: Machine,
-    pub(crate) disks: Disks,
+    pub(crate) disks: DiskStates,
 }
 
-impl Running {
+impl RunningNode {
     /// Returns whether the node believes to be the leader.
     pub(crate) fn leads(&self) -> bool {
         self.raft.server_metrics().borrow_watched().state == ServerState::Leader
@@ -47,7 +47,7 @@ impl Running {
 /// A simulated cluster. Cloned handles refer to the same one.
 #[derive(Clone)]
 pub(crate) struct Cluster {
-    nodes: Arc<Mutex<BTreeMap<u64, Running>>>,
+    nodes: Arc<Mutex<BTreeMap<u64, RunningNode>>>,
     /// The disks of the members. A node that joins again gets another id and another disk.
     disks: Arc<Mutex<BTreeMap<u64, Disk>>>,
     pub(crate) network: Network,
@@ -64,7 +64,7 @@ fn config() -> Result<Arc<Config>, String> {
         heartbeat,
         election_min,
         election_max,
-        hold: Duration::ZERO,
+        leader_wait: Duration::ZERO,
         propose_timeout: Duration::ZERO,
         inflight_bytes_max: 0,
         command_bytes_max: 0,
@@ -72,9 +72,9 @@ fn config() -> Result<Arc<Config>, String> {
         snapshot_entries: 0,
         keep_entries: 10,
         keep_bytes: 1 << 20,
-        hints: HashMap::new(),
+        address_hints: HashMap::new(),
     };
-    config.core("simulated").map_err(|error| error.to_string())
+    config.to_openraft("simulated").map_err(|error| error.to_string())
 }
 
 impl Cluster {
@@ -92,7 +92,7 @@ impl Cluster {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Running>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, RunningNode>> {
         self.nodes.lock().expect("nothing panics while it holds the lock")
     }
 
@@ -117,16 +117,16 @@ impl Cluster {
             disks.remove(&id);
             disks.insert(fresh, Disk::new(self.mutant));
         }
-        self.oracle.see(Event::Fault(format!("node {id} joins again as node {fresh}")));
+        self.oracle.record(Event::Fault(format!("node {id} joins again as node {fresh}")));
         self.start(fresh).await?;
         Ok(fresh)
     }
 
-    pub(crate) fn running(&self) -> Vec<Running> {
+    pub(crate) fn running(&self) -> Vec<RunningNode> {
         self.lock().values().cloned().collect()
     }
 
-    pub(crate) fn node(&self, id: u64) -> Option<Running> {
+    pub(crate) fn node(&self, id: u64) -> Option<RunningNode> {
         self.lock().get(&id).cloned()
     }
 
@@ -147,44 +147,58 @@ impl Cluster {
             return Ok(());
         }
         let disk = self.disk(id);
-        let (log, life) = disk.next_life();
-        let disks = Disks::default();
+        let (log, incarnation) = disk.power_cycle();
+        let disks = DiskStates::default();
         let own = disk.clone();
         disks.set_own(move || Some(own.state()));
         let machine = Machine::start(id, disk.clone(), self.oracle.clone(), self.mutant)
             .map_err(|error| format!("node {id}: {error}"))?;
-        let patience = log.patience.clone();
-        let sender =
-            Sender { network: self.network.clone(), id, life, disks: disks.clone(), patience: patience.clone() };
+        let election_grace = log.election_grace.clone();
+        let sender = Sender {
+            network: self.network.clone(),
+            id,
+            incarnation,
+            disks: disks.clone(),
+            election_grace: election_grace.clone(),
+        };
         let raft = Raft::build(id, Arc::clone(&self.config), sender, log, machine.clone()).await;
         let raft = raft.map_err(|error| format!("node {id}: {error}"))?;
         raft.run();
         spawn(gate_heartbeats(raft.clone(), self.mutant));
-        let node = Node { raft: raft.clone(), life, votes_from: now() + LEASE, disks: disks.clone(), disk, patience };
-        self.network.plug_in(id, node);
-        self.oracle.see(Event::Fault(format!("node {id} starts")));
-        self.lock().insert(id, Running { id, life, raft: raft.clone(), machine, disks: disks.clone() });
-        if life == 1 || self.mutant != Mutant::NeverElects {
+        let node = Node {
+            raft: raft.clone(),
+            incarnation,
+            may_vote_after: now() + LEASE_DURATION,
+            disks: disks.clone(),
+            disk,
+            election_grace,
+        };
+        self.network.attach(id, node);
+        self.oracle.record(Event::Fault(format!("node {id} starts")));
+        self.lock().insert(id, RunningNode { id, incarnation, raft: raft.clone(), machine, disks: disks.clone() });
+        if incarnation == 1 || self.mutant != Mutant::NeverElects {
             let (this, campaigner) = (self.clone(), raft.clone());
             spawn(async move {
                 // The node first contacts every member: one of them may know that its disk was reset.
                 let others = this.ids().into_iter().filter(|other| *other != id);
-                let heard = join_all(others.map(|other| this.network.ask((id, life), other, LEASE, async |_| Ok(()))));
+                let heard = join_all(
+                    others.map(|other| this.network.call((id, incarnation), other, LEASE_DURATION, async |_| Ok(()))),
+                );
                 // A lease that the node may have granted before its start has expired then.
-                join(heard, sleep(LEASE)).await;
-                campaigner.runtime_config().elect(!disks.is_own_put_back());
-                drop(disks.until_own_put_back().await);
+                join(heard, sleep(LEASE_DURATION)).await;
+                campaigner.runtime_config().elect(!disks.is_own_rolled_back());
+                drop(disks.until_own_rollback().await);
                 campaigner.runtime_config().elect(false);
             });
         }
-        if let Some(Running { life, raft, machine, .. }) = self.node(id) {
-            spawn(sessions::keep(self.network.clone(), (id, life), raft, machine));
+        if let Some(RunningNode { incarnation, raft, machine, .. }) = self.node(id) {
+            spawn(sessions::run_expiry(self.network.clone(), (id, incarnation), raft, machine));
         }
         let cluster = self.clone();
         spawn(async move {
             watch(id, &raft, &cluster.oracle).await;
-            if cluster.network.lives(id, life) {
-                cluster.oracle.see(Event::Stuck("no raft core ends by itself"));
+            if cluster.network.is_running(id, incarnation) {
+                cluster.oracle.record(Event::Stuck("no raft core ends by itself"));
             }
         });
         Ok(())
@@ -193,10 +207,10 @@ impl Cluster {
     /// Cuts the power of a node.
     pub(crate) async fn kill(&self, id: u64) {
         let Some(node) = self.lock().remove(&id) else { return };
-        self.network.plug_out(id);
+        self.network.detach(id);
         // From now on, this incarnation of the node writes nothing.
-        drop(self.disk(id).next_life());
-        self.oracle.see(Event::Fault(format!("node {id} loses its power")));
+        drop(self.disk(id).power_cycle());
+        self.oracle.record(Event::Fault(format!("node {id} loses its power")));
         // An error is expected, because the node has lost its disk.
         drop(node.raft.shutdown().await);
     }
@@ -205,18 +219,18 @@ impl Cluster {
 /// Reports every term in which this incarnation of the node leads, until its Raft core ends.
 async fn watch(node: u64, raft: &Raft, oracle: &Oracle) {
     let mut metrics = raft.server_metrics();
-    let mut told = None;
+    let mut reported = None;
     loop {
         let leads = {
             let now = metrics.borrow_watched();
             (now.state == ServerState::Leader).then(|| now.vote.leader_id.term)
         };
         if let Some(term) = leads
-            && told != Some(term)
+            && reported != Some(term)
         {
-            told = Some(term);
+            reported = Some(term);
             let last = raft.data_metrics().borrow_watched().last_log.map_or(0, |id| id.index);
-            oracle.see(Event::Leads { node, term, last });
+            oracle.record(Event::Leads { node, term, last });
         }
         if metrics.changed().await.is_err() {
             return;
@@ -226,9 +240,9 @@ async fn watch(node: u64, raft: &Raft, oracle: &Oracle) {
 
 /// Silences this node while it leads without contact to a majority, as konsuld does. Ends with its Raft core.
 async fn gate_heartbeats(raft: Raft, mutant: Mutant) {
-    let mut contact = QuorumContact::new(LEASE);
+    let mut contact = QuorumContact::new(LEASE_DURATION);
     loop {
-        sleep(LEASE / 8).await;
+        sleep(LEASE_DURATION / 8).await;
         let metrics = raft.metrics().borrow_watched().clone();
         if metrics.running_state.is_err() || metrics.state == ServerState::Shutdown {
             return;

@@ -1,7 +1,7 @@
 //! The disk of one node. Writes reach it in order and after some time. A power cut loses the writes that have not reached it.
 
 use crate::mutant::Mutant;
-use crate::types::{Entry, LogId, Patience, Records, SimTypes, SnapshotMeta, Vote, now, sleep, spawn};
+use crate::types::{ElectionGrace, Entry, LogId, Records, SimTypes, SnapshotMeta, Vote, now, sleep, spawn};
 use konsul_replication::peer::DiskState;
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
@@ -14,9 +14,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// The duration of a synchronous write.
-const SYNC: Duration = Duration::from_micros(700);
+const SYNC_DURATION: Duration = Duration::from_micros(700);
 /// With [`Mutant::TellsBeforeSync`], a write reaches the disk this long after its acknowledgement.
-const LATE: Duration = Duration::from_millis(400);
+const LATE_SYNC_DELAY: Duration = Duration::from_millis(400);
 
 /// The content of a log.
 #[derive(Debug, Clone, Default)]
@@ -42,7 +42,7 @@ enum Write {
 }
 
 impl Content {
-    fn take(&mut self, write: Write) {
+    fn apply(&mut self, write: Write) {
         match write {
             Write::Append(entries) => self.entries.extend(entries.into_iter().map(|entry| (entry.log_id.index, entry))),
             Write::Vote(vote) => self.vote = Some(vote),
@@ -61,15 +61,15 @@ impl Content {
 #[derive(Debug)]
 struct Inner {
     /// The content that openraft sees.
-    seen: Content,
+    visible: Content,
     /// The content on the disk.
     on_disk: Content,
     snapshot: Option<(SnapshotMeta, Arc<Records>)>,
     /// How often the node was started. Earlier incarnations of the node can no longer write.
-    life: u64,
+    incarnation: u64,
     /// The beginning of the last flush, and the time at which its last write reaches the disk.
     flush: Option<(SimInstant, SimInstant)>,
-    slow: u32,
+    slowdown: u32,
 }
 
 /// A disk, which outlives the node that uses it.
@@ -82,12 +82,12 @@ pub(crate) struct Disk {
 impl Disk {
     pub(crate) fn new(mutant: Mutant) -> Disk {
         let inner = Inner {
-            seen: Content::default(),
+            visible: Content::default(),
             on_disk: Content::default(),
             snapshot: None,
-            life: 0,
+            incarnation: 0,
             flush: None,
-            slow: 1,
+            slowdown: 1,
         };
         Disk { inner: Arc::new(Mutex::new(inner)), mutant }
     }
@@ -98,12 +98,15 @@ impl Disk {
 
     /// Simulates a power cut: only the content on the disk remains. Returns the log for the next incarnation of the node, and the number
     /// of that incarnation.
-    pub(crate) fn next_life(&self) -> (Log, u64) {
+    pub(crate) fn power_cycle(&self) -> (Log, u64) {
         let mut inner = self.lock();
-        inner.life += 1;
-        inner.seen = inner.on_disk.clone();
+        inner.incarnation += 1;
+        inner.visible = inner.on_disk.clone();
         inner.flush = None;
-        (Log { disk: self.clone(), life: inner.life, patience: Patience::default() }, inner.life)
+        (
+            Log { disk: self.clone(), incarnation: inner.incarnation, election_grace: ElectionGrace::default() },
+            inner.incarnation,
+        )
     }
 
     /// Returns a copy of the present content.
@@ -113,7 +116,7 @@ impl Disk {
     }
 
     /// Resets the disk to an older state. The node must not be running.
-    pub(crate) fn put_back(&self, image: Image) {
+    pub(crate) fn roll_back(&self, image: Image) {
         let mut inner = self.lock();
         inner.on_disk = image.log;
         inner.snapshot = image.snapshot;
@@ -122,19 +125,19 @@ impl Disk {
     /// Returns the vote and the end of the log. The node compares them with what other nodes remember.
     pub(crate) fn state(&self) -> DiskState {
         let inner = self.lock();
-        let last = inner.seen.entries.values().next_back().map(|entry| entry.log_id).max(inner.seen.purged);
+        let last = inner.visible.entries.values().next_back().map(|entry| entry.log_id).max(inner.visible.purged);
         let snapshot = inner.snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id);
-        DiskState { vote: inner.seen.vote.map(|vote| vote.leader_id), last: last.max(snapshot) }
+        DiskState { vote: inner.visible.vote.map(|vote| vote.leader_id), last: last.max(snapshot) }
     }
 
     /// Makes writes take this many times as long.
     pub(crate) fn slow_down(&self, times: u32) {
-        self.lock().slow = times;
+        self.lock().slowdown = times;
     }
 
     /// Returns how long a flush takes.
     pub(crate) fn flush_time(&self) -> Duration {
-        SYNC * self.lock().slow
+        SYNC_DURATION * self.lock().slowdown
     }
 
     pub(crate) fn snapshot(&self) -> Option<(SnapshotMeta, Arc<Records>)> {
@@ -151,25 +154,25 @@ impl Disk {
 #[derive(Debug, Clone)]
 pub(crate) struct Log {
     disk: Disk,
-    life: u64,
-    pub(crate) patience: Patience,
+    incarnation: u64,
+    pub(crate) election_grace: ElectionGrace,
 }
 
 impl Log {
-    fn alive(&self) -> io::Result<MutexGuard<'_, Inner>> {
+    fn lock_if_alive(&self) -> io::Result<MutexGuard<'_, Inner>> {
         let inner = self.disk.lock();
-        if inner.life == self.life { Ok(inner) } else { Err(io::Error::other("the power is gone")) }
+        if inner.incarnation == self.incarnation { Ok(inner) } else { Err(io::Error::other("the power is gone")) }
     }
 
     /// Starts a write. Returns the time at which it reaches the disk. As in konsuld, the writes that wait share the next flush.
     fn begin(&self, late: Duration) -> io::Result<SimInstant> {
-        let mut inner = self.alive()?;
+        let mut inner = self.lock_if_alive()?;
         let (begin, done) = match inner.flush {
             // A moment later, so that the writes stay in order.
             Some((begin, done)) if begin > now() && late.is_zero() => (begin, done + Duration::from_nanos(1)),
             last => {
                 let begin = last.map_or_else(now, |(_, done)| done.max(now()));
-                (begin, begin + SYNC * inner.slow + late)
+                (begin, begin + SYNC_DURATION * inner.slowdown + late)
             }
         };
         inner.flush = Some((begin, done));
@@ -178,7 +181,7 @@ impl Log {
 
     async fn end(&self, done: SimInstant, write: Write) -> io::Result<()> {
         sleep(done - now()).await;
-        self.alive()?.on_disk.take(write);
+        self.lock_if_alive()?.on_disk.apply(write);
         Ok(())
     }
 
@@ -192,9 +195,9 @@ impl RaftLogStorage<SimTypes> for Log {
     type LogReader = Log;
 
     async fn get_log_state(&mut self) -> Result<LogState<SimTypes>, io::Error> {
-        let inner = self.alive()?;
-        let last = inner.seen.entries.values().next_back().map(|entry| entry.log_id);
-        Ok(LogState { last_purged_log_id: inner.seen.purged, last_log_id: last.or(inner.seen.purged) })
+        let inner = self.lock_if_alive()?;
+        let last = inner.visible.entries.values().next_back().map(|entry| entry.log_id);
+        Ok(LogState { last_purged_log_id: inner.visible.purged, last_log_id: last.or(inner.visible.purged) })
     }
 
     async fn get_log_reader(&mut self) -> Log {
@@ -202,14 +205,14 @@ impl RaftLogStorage<SimTypes> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        self.alive()?.seen.vote = Some(*vote);
+        self.lock_if_alive()?.visible.vote = Some(*vote);
         if self.disk.mutant == Mutant::ForgetsVotes {
             return Ok(());
         }
         if self.disk.mutant == Mutant::Impatient {
             return self.write(Write::Vote(*vote)).await;
         }
-        self.patience.flush_vote(vote.leader_id.term, self.write(Write::Vote(*vote))).await
+        self.election_grace.flush_vote(vote.leader_id.term, self.write(Write::Vote(*vote))).await
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<SimTypes>) -> Result<(), io::Error>
@@ -218,9 +221,9 @@ impl RaftLogStorage<SimTypes> for Log {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        self.alive()?.seen.take(Write::Append(entries.clone()));
+        self.lock_if_alive()?.visible.apply(Write::Append(entries.clone()));
         let early = self.disk.mutant == Mutant::TellsBeforeSync;
-        let done = self.begin(if early { LATE } else { Duration::ZERO })?;
+        let done = self.begin(if early { LATE_SYNC_DELAY } else { Duration::ZERO })?;
         let log = self.clone();
         let callback = if early {
             callback.io_completed(Ok(()));
@@ -238,12 +241,12 @@ impl RaftLogStorage<SimTypes> for Log {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        self.alive()?.seen.take(Write::TruncateAfter(last));
+        self.lock_if_alive()?.visible.apply(Write::TruncateAfter(last));
         self.write(Write::TruncateAfter(last)).await
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
-        self.alive()?.seen.take(Write::Purge(upto));
+        self.lock_if_alive()?.visible.apply(Write::Purge(upto));
         self.write(Write::Purge(upto)).await
     }
 }
@@ -253,10 +256,10 @@ impl RaftLogReader<SimTypes> for Log {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, io::Error> {
-        Ok(self.alive()?.seen.entries.range(range).map(|(_, entry)| entry.clone()).collect())
+        Ok(self.lock_if_alive()?.visible.entries.range(range).map(|(_, entry)| entry.clone()).collect())
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.alive()?.seen.vote)
+        Ok(self.lock_if_alive()?.visible.vote)
     }
 }

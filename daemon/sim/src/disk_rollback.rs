@@ -4,7 +4,7 @@
 //! with these entries fail. If the node continued from its older disk, it could elect a leader that lacks committed entries. But
 //! another member remembers a newer state of its disk, so the node does not take part until it has joined again under another id.
 
-use crate::cluster::{Cluster, LEASE, Running};
+use crate::cluster::{Cluster, LEASE_DURATION, RunningNode};
 use crate::event::Event;
 use crate::newcomers;
 use crate::types::{now, sleep, spawn};
@@ -16,16 +16,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The simulated time in which a healthy cluster elects a leader or changes its members.
-const LIMIT: Duration = Duration::from_secs(20);
-const POLL: Duration = Duration::from_millis(50);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time in which every follower has answered the leader.
-const ACKNOWLEDGED: Duration = Duration::from_secs(1);
+const ACK_WAIT: Duration = Duration::from_secs(1);
 /// How long clients write while some nodes are isolated.
 const WRITES_MS: std::ops::Range<u64> = 300..1_500;
 
-pub(crate) async fn go_on(cluster: &Cluster, rng: &mut StdRng) -> Result<(), String> {
-    let Some(leader) = healthy(cluster).await? else { return Ok(()) };
-    sleep(ACKNOWLEDGED).await;
+pub(crate) async fn run(cluster: &Cluster, rng: &mut StdRng) -> Result<(), String> {
+    let Some(leader) = heal(cluster).await? else { return Ok(()) };
+    sleep(ACK_WAIT).await;
     let mut others: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != leader.id).collect();
     let id = others.swap_remove(rng.random_range(0..others.len()));
     // Together with the leader and `id`, the first nodes are a majority. The others are isolated.
@@ -34,22 +34,22 @@ pub(crate) async fn go_on(cluster: &Cluster, rng: &mut StdRng) -> Result<(), Str
     cut_off(cluster, &behind);
     sleep(Duration::from_millis(rng.random_range(WRITES_MS))).await;
     cluster.kill(id).await;
-    cluster.disk(id).put_back(image);
-    cluster.oracle.see(Event::Fault(format!("the disk of node {id} is put back to an older state")));
+    cluster.disk(id).roll_back(image);
+    cluster.oracle.record(Event::Fault(format!("the disk of node {id} is put back to an older state")));
     cluster.start(id).await?;
-    sleep(LEASE * 2).await;
-    let is_fenced = cluster.node(id).is_some_and(|node| node.disks.is_own_put_back());
+    sleep(LEASE_DURATION * 2).await;
+    let is_fenced = cluster.node(id).is_some_and(|node| node.disks.is_own_rolled_back());
     // Only nodes without the newest entries remain.
     for up_to_date in others.into_iter().chain([leader.id]) {
         cluster.kill(up_to_date).await;
     }
     cluster.network.heal();
-    sleep(LEASE * 8).await;
+    sleep(LEASE_DURATION * 8).await;
     if is_fenced && !cluster.oracle.is_violated() { join_again(cluster, id).await } else { Ok(()) }
 }
 
 fn cut_off(cluster: &Cluster, nodes: &[u64]) {
-    cluster.oracle.see(Event::Fault(format!("nodes {nodes:?} are cut off")));
+    cluster.oracle.record(Event::Fault(format!("nodes {nodes:?} are cut off")));
     for node in nodes {
         for other in cluster.ids().into_iter().filter(|other| other != node) {
             cluster.network.cut(*node, other);
@@ -59,16 +59,16 @@ fn cut_off(cluster: &Cluster, nodes: &[u64]) {
 }
 
 /// Ends all faults. Returns the leader of a majority, if one is elected in time.
-async fn healthy(cluster: &Cluster) -> Result<Option<Running>, String> {
+async fn heal(cluster: &Cluster) -> Result<Option<RunningNode>, String> {
     cluster.network.heal();
     for id in cluster.ids() {
         cluster.disk(id).slow_down(1);
         cluster.start(id).await?;
     }
-    let until = now() + LIMIT;
+    let until = now() + RECOVERY_TIMEOUT;
     while now() < until && !cluster.oracle.is_violated() {
-        sleep(POLL).await;
-        if let Some(leader) = cluster.running().into_iter().find(Running::leads) {
+        sleep(POLL_INTERVAL).await;
+        if let Some(leader) = cluster.running().into_iter().find(RunningNode::leads) {
             return Ok(Some(leader));
         }
     }
@@ -79,11 +79,11 @@ async fn healthy(cluster: &Cluster) -> Result<Option<Running>, String> {
 async fn join_again(cluster: &Cluster, id: u64) -> Result<(), String> {
     let fresh = cluster.replace(id).await?;
     spawn(newcomers::read(cluster.clone(), fresh));
-    let until = now() + LIMIT;
+    let until = now() + RECOVERY_TIMEOUT;
     while now() < until && !cluster.oracle.is_violated() {
-        let Some(leader) = healthy(cluster).await? else { break };
+        let Some(leader) = heal(cluster).await? else { break };
         let (index, _) = leader.machine.digest().map_err(|error| error.to_string())?;
-        cluster.oracle.see(Event::Admitted { node: fresh, index });
+        cluster.oracle.record(Event::Admitted { node: fresh, index });
         let info = NodeInfo { name: format!("n{fresh}"), ..NodeInfo::default() };
         let voters: BTreeSet<u64> = cluster.ids().into_iter().collect();
         if leader.raft.add_learner(fresh, info, true).await.is_ok()
@@ -91,8 +91,8 @@ async fn join_again(cluster: &Cluster, id: u64) -> Result<(), String> {
         {
             return Ok(());
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
-    cluster.oracle.see(Event::Stuck("a node whose disk was put back joins again"));
+    cluster.oracle.record(Event::Stuck("a node whose disk was put back joins again"));
     Ok(())
 }

@@ -115,5 +115,5 @@ pub(crate) trait Invariant: Send {
     /// Returns the name for reports.
     fn name(&self) -> &'static str;
     /// Checks an event. The error is the reason why it violates the invariant.
-    fn see(&mut self, event: &Event) -> Result<(), String>;
+    fn check(&mut self, event: &Event) -> Result<(), String>;
 }

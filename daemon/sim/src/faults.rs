@@ -13,9 +13,9 @@ use std::time::Duration;
 /// Pause between two faults.
 const PAUSE_MS: std::ops::Range<u64> = 100..1500;
 /// How long an isolated leader stays alone.
-const ALONE: Duration = Duration::from_secs(3);
+const ISOLATION_DURATION: Duration = Duration::from_secs(3);
 /// How many entries remain when a node purges its log.
-const KEPT: u64 = 5;
+const RETAINED_ENTRIES: u64 = 5;
 
 /// The types of faults in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -36,7 +36,7 @@ pub enum Faults {
 }
 
 /// Injects and repairs faults for the given time.
-pub(crate) async fn go_on(
+pub(crate) async fn run(
     cluster: &Cluster,
     rng: &mut StdRng,
     (faults, time): (Faults, Duration),
@@ -46,16 +46,16 @@ pub(crate) async fn go_on(
     while now() < until && !cluster.oracle.is_violated() {
         sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
         match faults {
-            Faults::All => one(cluster, rng, transfers).await?,
-            Faults::LonelyLeaders => leave_alone(cluster).await,
+            Faults::All => inject_one(cluster, rng, transfers).await?,
+            Faults::LonelyLeaders => isolate_leader(cluster).await,
             Faults::AllOnSlowDisks => {
                 let flush = slow_disks::slow_down(cluster, rng, &[100, 360, 1_000]);
                 sleep(flush * rng.random_range(0..8)).await;
-                one(cluster, rng, transfers).await?;
+                inject_one(cluster, rng, transfers).await?;
             }
             Faults::AllAtDistance => {
-                distance::spread(cluster, rng, &[0, 0, 70, 70, 150, 300, 600]);
-                one(cluster, rng, transfers).await?;
+                distance::set_distance(cluster, rng, &[0, 0, 70, 70, 150, 300, 600]);
+                inject_one(cluster, rng, transfers).await?;
             }
             Faults::Distance => distance::replace_leader(cluster, rng).await?,
             Faults::SlowDisks => slow_disks::replace_leader(cluster, rng, transfers).await,
@@ -69,27 +69,27 @@ pub(crate) async fn go_on(
     Ok(())
 }
 
-async fn leave_alone(cluster: &Cluster) {
+async fn isolate_leader(cluster: &Cluster) {
     let Some(leader) = cluster.running().into_iter().find(|node| node.leads()) else { return };
     cut_off(cluster, leader.id);
-    sleep(ALONE).await;
+    sleep(ISOLATION_DURATION).await;
     cluster.network.heal();
 }
 
 fn cut_off(cluster: &Cluster, id: u64) {
-    cluster.oracle.see(Event::Fault(format!("node {id} is cut off")));
+    cluster.oracle.record(Event::Fault(format!("node {id} is cut off")));
     for other in cluster.ids().into_iter().filter(|other| *other != id) {
         cluster.network.cut(id, other);
         cluster.network.cut(other, id);
     }
 }
 
-async fn one(cluster: &Cluster, rng: &mut StdRng, transfers: bool) -> Result<(), String> {
+async fn inject_one(cluster: &Cluster, rng: &mut StdRng, transfers: bool) -> Result<(), String> {
     let ids = cluster.ids();
     let id = ids[rng.random_range(0..ids.len())];
     let others = ids.iter().copied().filter(|other| *other != id);
     let leader = cluster.running().into_iter().find(|node| node.leads());
-    let note = |text: String| cluster.oracle.see(Event::Fault(text));
+    let note = |text: String| cluster.oracle.record(Event::Fault(text));
     match rng.random_range(0..15) {
         0 | 1 => cluster.kill(id).await,
         2 => {
@@ -114,7 +114,7 @@ async fn one(cluster: &Cluster, rng: &mut StdRng, transfers: bool) -> Result<(),
         9 => {
             let lost = rng.random_range(10..200);
             note(format!("{lost} of 1000 messages are lost"));
-            cluster.network.lose(lost);
+            cluster.network.set_loss(lost);
         }
         10 => {
             let times = rng.random_range(1..100);
@@ -126,7 +126,7 @@ async fn one(cluster: &Cluster, rng: &mut StdRng, transfers: bool) -> Result<(),
             others.for_each(|other| cluster.network.slow_down(id, other));
         }
         12 => snapshot(cluster, id).await,
-        13 => disk_rollback::go_on(cluster, rng).await?,
+        13 => disk_rollback::run(cluster, rng).await?,
         _ if transfers => {
             if let Some(leader) = leader {
                 note(format!("node {} hands over to node {id}", leader.id));
@@ -142,11 +142,11 @@ async fn one(cluster: &Cluster, rng: &mut StdRng, transfers: bool) -> Result<(),
 /// Makes a running node take a snapshot and purge most of its log.
 async fn snapshot(cluster: &Cluster, id: u64) {
     let Some(node) = cluster.node(id) else { return };
-    cluster.oracle.see(Event::Fault(format!("node {id} takes a snapshot")));
+    cluster.oracle.record(Event::Fault(format!("node {id} takes a snapshot")));
     let Ok((applied, _)) = node.machine.digest() else { return };
     // The call fails if the node stops meanwhile.
     if node.raft.trigger().snapshot().await.is_ok() {
         sleep(Duration::from_millis(20)).await;
-        drop(node.raft.trigger().purge_log(applied.saturating_sub(KEPT)).await);
+        drop(node.raft.trigger().purge_log(applied.saturating_sub(RETAINED_ENTRIES)).await);
     }
 }

@@ -11,6 +11,7 @@
 
 mod clients;
 mod cluster;
+mod contending_writers;
 mod disk;
 mod disk_rollback;
 mod distance;
@@ -24,7 +25,6 @@ mod mutant;
 mod network;
 mod newcomers;
 mod oracle;
-mod rivals;
 mod sessions;
 mod slow_disks;
 mod token_clients;
@@ -87,9 +87,9 @@ async fn simulate(seed: u64, Options { time, faults, mutant }: Options) -> Resul
         types::spawn(token_clients::run(clients.clone(), rng.random()));
     }
     if !is_idle && matches!(mutant, Mutant::None | Mutant::SharesIndexes) {
-        types::spawn(rivals::run(clients.clone(), rng.random()));
+        types::spawn(contending_writers::run(clients.clone(), rng.random()));
     }
-    faults::go_on(&cluster, &mut rng, (faults, time), transfers).await?;
+    faults::run(&cluster, &mut rng, (faults, time), transfers).await?;
     if !oracle.is_violated() {
         liveness::settle(&cluster, &clients).await?;
     }

@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// The simulated time in which the cluster must recover.
-const LIMIT: Duration = Duration::from_secs(20);
-const POLL: Duration = Duration::from_millis(50);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Ends all faults, waits until a write is acknowledged and applied on every node, and reports the final values.
 pub(crate) async fn settle(cluster: &Cluster, clients: &Clients) -> Result<(), String> {
@@ -20,22 +20,22 @@ pub(crate) async fn settle(cluster: &Cluster, clients: &Clients) -> Result<(), S
         cluster.disk(id).slow_down(1);
         cluster.start(id).await?;
     }
-    oracle.see(Event::Fault("all is mended".to_owned()));
-    let until = now() + LIMIT;
+    oracle.record(Event::Fault("all is mended".to_owned()));
+    let until = now() + RECOVERY_TIMEOUT;
     while clients.left.load(Ordering::SeqCst) > 0 {
         if now() > until {
-            oracle.see(Event::Stuck("requests end"));
+            oracle.record(Event::Stuck("requests end"));
             return Ok(());
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
     let mut attempt = 0;
     let last = loop {
         if now() > until {
-            oracle.see(Event::Stuck("writes are acknowledged"));
+            oracle.record(Event::Stuck("writes are acknowledged"));
             return Ok(());
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
         let Some(leader) = cluster.running().into_iter().find(|node| node.leads()) else { continue };
         attempt += 1;
         if clients.write(&leader, format!("last/{attempt}"), 1).await {
@@ -43,18 +43,18 @@ pub(crate) async fn settle(cluster: &Cluster, clients: &Clients) -> Result<(), S
         }
     };
     for node in cluster.running() {
-        let waited = node.raft.wait(Some(LIMIT)).applied_index_at_least(Some(last), "all is applied").await;
+        let waited = node.raft.wait(Some(RECOVERY_TIMEOUT)).applied_index_at_least(Some(last), "all is applied").await;
         if waited.is_err() {
-            oracle.see(Event::Stuck("every node applies what is committed"));
+            oracle.record(Event::Stuck("every node applies what is committed"));
             return Ok(());
         }
     }
     for node in cluster.running() {
         let (index, digest) = node.machine.digest().map_err(|error| error.to_string())?;
-        oracle.see(Event::State { node: node.id, index, digest });
+        oracle.record(Event::State { node: node.id, index, digest });
         for key in clients.keys() {
             let number = node.machine.number(&key).map_err(|error| error.to_string())?;
-            oracle.see(Event::Left { node: node.id, key, number });
+            oracle.record(Event::Left { node: node.id, key, number });
         }
     }
     Ok(())

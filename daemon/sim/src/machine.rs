@@ -25,12 +25,12 @@ use tempfile::TempDir;
 
 pub(crate) type Raft = openraft::Raft<SimTypes, Machine>;
 type Payload = openraft::alias::EntryPayloadOf<SimTypes>;
-type Taken = openraft::alias::SnapshotOf<SimTypes, Arc<Records>>;
+type SimSnapshot = openraft::alias::SnapshotOf<SimTypes, Arc<Records>>;
 
 /// Size of the memory map, which is enough for every run. It reserves addresses, not memory.
 const MAP_BYTES: usize = 64 << 20;
 /// The key that clients without a token write.
-pub(crate) const OPEN_KEY: &[u8] = b"without a token";
+pub(crate) const ANONYMOUS_KEY: &[u8] = b"without a token";
 
 struct Inner {
     store: Store,
@@ -57,7 +57,7 @@ pub(crate) struct Machine {
 /// Returns whether a client without a token sent this command.
 fn is_without_token(payload: &Payload) -> bool {
     let EntryPayload::Normal(proposal) = payload else { return false };
-    proposal.0.windows(OPEN_KEY.len()).any(|part| part == OPEN_KEY)
+    proposal.0.windows(ANONYMOUS_KEY.len()).any(|part| part == ANONYMOUS_KEY)
 }
 
 impl Inner {
@@ -159,7 +159,7 @@ impl Machine {
                     })?;
                     let [a, b, c, d, e, f, g, h, ..] = id;
                     let session = u64::from_be_bytes([a, b, c, d, e, f, g, h]);
-                    self.oracle.see(Event::SessionEnded { node: self.node, session, holds });
+                    self.oracle.record(Event::SessionEnded { node: self.node, session, holds });
                 }
             }
         }
@@ -223,7 +223,7 @@ impl Machine {
         let changes = batch.commit()?;
         if outcome == Outcome::Written(true) && is_without_token(payload) {
             let is_guarded = inner.store.view()?.acl_mode()? == AclMode::On;
-            self.oracle.see(Event::WrittenWithoutToken { node: self.node, index: id.index, is_guarded });
+            self.oracle.record(Event::WrittenWithoutToken { node: self.node, index: id.index, is_guarded });
         }
         inner.time.applied(cluster_ms, self.now());
         self.sessions_changed(&mut inner, &changes.sessions)?;
@@ -232,11 +232,11 @@ impl Machine {
             inner.membership = membership;
         }
         drop(inner);
-        self.oracle.see(Event::Applied { node: self.node, index: id.index, leader, content: hash.finish() });
+        self.oracle.record(Event::Applied { node: self.node, index: id.index, leader, content: hash.finish() });
         Ok(outcome)
     }
 
-    fn taken(&self) -> Result<(SnapshotMeta, Arc<Records>), StateError> {
+    fn take_snapshot(&self) -> Result<(SnapshotMeta, Arc<Records>), StateError> {
         let (view, meta) = {
             let inner = self.lock();
             let meta = SnapshotMeta { last_log_id: inner.applied, last_membership: inner.membership.clone() };
@@ -275,7 +275,7 @@ impl RaftStateMachine<SimTypes> for Machine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder { disk: self.disk.clone(), taken: self.taken().map_err(|e| e.to_string()) }
+        Builder { disk: self.disk.clone(), snapshot: self.take_snapshot().map_err(|e| e.to_string()) }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, records: Arc<Records>) -> Result<(), io::Error> {
@@ -285,7 +285,7 @@ impl RaftStateMachine<SimTypes> for Machine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Taken>, io::Error> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<SimSnapshot>, io::Error> {
         Ok(self.disk.snapshot().map(|(meta, snapshot)| Snapshot { meta, snapshot }))
     }
 }
@@ -293,14 +293,14 @@ impl RaftStateMachine<SimTypes> for Machine {
 /// Builds a snapshot of the state at the time of the request.
 pub(crate) struct Builder {
     disk: Disk,
-    taken: Result<(SnapshotMeta, Arc<Records>), String>,
+    snapshot: Result<(SnapshotMeta, Arc<Records>), String>,
 }
 
 impl RaftSnapshotBuilder<SimTypes> for Builder {
     type SnapshotData = Arc<Records>;
 
-    async fn build_snapshot(&mut self) -> Result<Taken, io::Error> {
-        let (meta, snapshot) = self.taken.clone().map_err(io::Error::other)?;
+    async fn build_snapshot(&mut self) -> Result<SimSnapshot, io::Error> {
+        let (meta, snapshot) = self.snapshot.clone().map_err(io::Error::other)?;
         self.disk.put_snapshot(meta.clone(), Arc::clone(&snapshot));
         Ok(Snapshot { meta, snapshot })
     }

@@ -3,10 +3,10 @@
 use crate::disk::Disk;
 use crate::machine::Raft;
 use crate::mutant::Mutant;
-use crate::types::{Patience, Records, SimTypes, Vote, now, sleep};
-use konsul_replication::peer::{DiskState, Disks};
+use crate::types::{ElectionGrace, Records, SimTypes, Vote, now, sleep};
+use konsul_replication::peer::{DiskState, DiskStates};
 use konsul_replication::raft::slow_flush;
-use konsul_replication::raft_types::{FLUSH_MAX, NodeInfo, RESPONSE_TIMEOUT_MIN, VOTE_TIMEOUT};
+use konsul_replication::raft_types::{FLUSH_TIME_MAX, NodeInfo, RESPONSE_TIMEOUT_MIN, VOTE_TIMEOUT};
 use openraft::OptionalSend;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
@@ -26,26 +26,26 @@ const LATENCY_US: std::ops::Range<u64> = 100..900;
 /// The latency in one direction over a slow link.
 const SLOW_US: std::ops::Range<u64> = 5_000..60_000;
 /// openraft's pause between attempts to reach an absent node.
-const BACKOFF: Duration = Duration::from_millis(50);
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// One incarnation of a node, as other nodes reach it.
 #[derive(Clone)]
 pub(crate) struct Node {
     pub(crate) raft: Raft,
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     /// As in konsuld, a restarted voter gives no vote before this time, because it has forgotten the lease that it granted to a
     /// leader.
-    pub(crate) votes_from: SimInstant,
+    pub(crate) may_vote_after: SimInstant,
     /// The node's memory of the disks of all nodes.
-    pub(crate) disks: Disks,
+    pub(crate) disks: DiskStates,
     pub(crate) disk: Disk,
-    pub(crate) patience: Patience,
+    pub(crate) election_grace: ElectionGrace,
 }
 
 impl Node {
     /// Returns an error if the disk of the node was reset. Such a node gives no vote and acknowledges nothing.
-    fn undamaged(&self) -> Result<(), String> {
-        if self.disks.is_own_put_back() { Err("its disk was reset".to_owned()) } else { Ok(()) }
+    fn check_no_rollback(&self) -> Result<(), String> {
+        if self.disks.is_own_rolled_back() { Err("its disk was reset".to_owned()) } else { Ok(()) }
     }
 }
 
@@ -55,7 +55,7 @@ struct Inner {
     cut: BTreeSet<(u64, u64)>,
     slow: BTreeSet<(u64, u64)>,
     /// The number of lost messages per thousand.
-    lost: u32,
+    loss_per_mille: u32,
     /// The time that distance adds to each round trip.
     round_trip: Duration,
     /// Pairs of incarnations that have exchanged messages. With their first message they also exchange their memories of each other's
@@ -77,7 +77,7 @@ impl Network {
             nodes: BTreeMap::new(),
             cut: BTreeSet::new(),
             slow: BTreeSet::new(),
-            lost: 0,
+            loss_per_mille: 0,
             round_trip: Duration::ZERO,
             greeted: BTreeSet::new(),
         };
@@ -88,11 +88,11 @@ impl Network {
         self.inner.lock().expect("nothing panics while it holds the lock")
     }
 
-    pub(crate) fn plug_in(&self, id: u64, node: Node) {
+    pub(crate) fn attach(&self, id: u64, node: Node) {
         self.lock().nodes.insert(id, node);
     }
 
-    pub(crate) fn plug_out(&self, id: u64) {
+    pub(crate) fn detach(&self, id: u64) {
         self.lock().nodes.remove(&id);
     }
 
@@ -105,8 +105,8 @@ impl Network {
         self.lock().slow.insert((from, to));
     }
 
-    pub(crate) fn lose(&self, of_a_thousand: u32) {
-        self.lock().lost = of_a_thousand;
+    pub(crate) fn set_loss(&self, of_a_thousand: u32) {
+        self.lock().loss_per_mille = of_a_thousand;
     }
 
     pub(crate) fn set_round_trip(&self, round_trip: Duration) {
@@ -117,7 +117,7 @@ impl Network {
         let mut inner = self.lock();
         inner.cut.clear();
         inner.slow.clear();
-        inner.lost = 0;
+        inner.loss_per_mille = 0;
         inner.round_trip = Duration::ZERO;
     }
 
@@ -126,13 +126,13 @@ impl Network {
         let mut inner = self.lock();
         let range = if inner.slow.contains(&(from, to)) { SLOW_US } else { LATENCY_US };
         let delay = Duration::from_micros(inner.rng.random_range(range)) + inner.round_trip / 2;
-        let lost = inner.lost > 0 && inner.rng.random_range(0..1000) < inner.lost;
+        let lost = inner.loss_per_mille > 0 && inner.rng.random_range(0..1000) < inner.loss_per_mille;
         (!lost && !inner.cut.contains(&(from, to))).then_some(delay)
     }
 
     /// Returns whether this incarnation of the node still runs.
-    pub(crate) fn lives(&self, id: u64, life: u64) -> bool {
-        self.lock().nodes.get(&id).is_some_and(|node| node.life == life)
+    pub(crate) fn is_running(&self, id: u64, life: u64) -> bool {
+        self.lock().nodes.get(&id).is_some_and(|node| node.incarnation == life)
     }
 
     fn node(&self, id: u64) -> Option<Node> {
@@ -151,7 +151,13 @@ impl Network {
     }
 
     /// Sends a message, lets the receiver process it with `serve`, and returns its response.
-    pub(crate) async fn ask<F, R, Fut>(&self, from: (u64, u64), to: u64, limit: Duration, serve: F) -> Result<R, String>
+    pub(crate) async fn call<F, R, Fut>(
+        &self,
+        from: (u64, u64),
+        to: u64,
+        limit: Duration,
+        serve: F,
+    ) -> Result<R, String>
     where
         F: FnOnce(Node) -> Fut,
         Fut: Future<Output = Result<R, String>>,
@@ -161,23 +167,23 @@ impl Network {
             sleep(limit.saturating_sub(now() - began)).await;
             Err(format!("node {to} did not answer in {limit:?}"))
         };
-        if !self.lives(from.0, from.1) {
+        if !self.is_running(from.0, from.1) {
             return lost().await;
         }
         let Some(there) = self.delay(from.0, to) else { return lost().await };
         sleep(there).await;
         let Some(node) = self.node(to) else { return Err(format!("node {to} is down")) };
-        let life = node.life;
+        let life = node.incarnation;
         if self.mutant != Mutant::ForgetsDisks {
             self.greet(from, (to, life));
         }
-        let answer = serve(node).await;
-        if !self.lives(to, life) {
+        let response = serve(node).await;
+        if !self.is_running(to, life) {
             return lost().await;
         }
         let Some(back) = self.delay(to, from.0) else { return lost().await };
         sleep(back).await;
-        answer
+        response
     }
 }
 
@@ -186,9 +192,9 @@ impl Network {
 pub(crate) struct Sender {
     pub(crate) network: Network,
     pub(crate) id: u64,
-    pub(crate) life: u64,
-    pub(crate) disks: Disks,
-    pub(crate) patience: Patience,
+    pub(crate) incarnation: u64,
+    pub(crate) disks: DiskStates,
+    pub(crate) election_grace: ElectionGrace,
 }
 
 pub(crate) struct Client {
@@ -212,22 +218,22 @@ fn unreachable_node(text: String) -> RpcError {
 
 impl Client {
     /// `slow`: how long the receiver may take, if that is longer than openraft allows. The limits are those of konsuld.
-    async fn ask<F, R, Fut>(&self, option: &RPCOption, slow: Duration, serve: F) -> Result<R, RpcError>
+    async fn call<F, R, Fut>(&self, option: &RPCOption, slow: Duration, serve: F) -> Result<R, RpcError>
     where
         F: FnOnce(Node) -> Fut + Send,
         R: Send,
         Fut: Future<Output = Result<R, String>> + Send,
     {
-        let Sender { network, id, life, .. } = &self.sender;
-        let asked = network.ask((*id, *life), self.to, option.soft_ttl(), serve);
-        let answer = SimRuntime::timeout(option.soft_ttl().max(slow), asked).await;
-        answer.unwrap_or_else(|_| Err(format!("node {} is too slow", self.to))).map_err(unreachable_node)
+        let Sender { network, id, incarnation, .. } = &self.sender;
+        let requested = network.call((*id, *incarnation), self.to, option.soft_ttl(), serve);
+        let response = SimRuntime::timeout(option.soft_ttl().max(slow), requested).await;
+        response.unwrap_or_else(|_| Err(format!("node {} is too slow", self.to))).map_err(unreachable_node)
     }
 }
 
 fn may_vote(rpc: &VoteRequest<SimTypes>, node: &Node) -> Result<(), String> {
-    node.undamaged()?;
-    if rpc.leadership_transfer || now() >= node.votes_from {
+    node.check_no_rollback()?;
+    if rpc.leadership_transfer || now() >= node.may_vote_after {
         return Ok(());
     }
     Err("restarted less than a lease ago".to_owned())
@@ -244,22 +250,24 @@ impl RaftNetworkV2<SimTypes> for Client {
         let (vote, last) = (rpc.vote.leader_id, rpc.entries.last().map(|entry| entry.log_id).max(rpc.prev_log_id));
         let drops_late = self.sender.network.mutant == Mutant::DropsLateHeartbeats;
         let late = if drops_late { Duration::ZERO } else { RESPONSE_TIMEOUT_MIN };
-        let slow = if rpc.entries.is_empty() { late } else { FLUSH_MAX };
-        let answers_early = self.sender.network.mutant != Mutant::HeartbeatsWait;
+        let slow = if rpc.entries.is_empty() { late } else { FLUSH_TIME_MAX };
+        let responses_early = self.sender.network.mutant != Mutant::HeartbeatsWait;
         let serve = |node: Node| async move {
-            node.undamaged()?;
-            slow_flush::append(&node.raft, &node.patience, rpc, || answers_early).await.map_err(|e| e.to_string())
+            node.check_no_rollback()?;
+            slow_flush::append(&node.raft, &node.election_grace, rpc, || responses_early)
+                .await
+                .map_err(|e| e.to_string())
         };
-        let answer = self.ask(&option, slow, serve).await?;
-        let acknowledged = match &answer {
+        let response = self.call(&option, slow, serve).await?;
+        let acknowledged = match &response {
             AppendEntriesResponse::Success => Some(last),
             AppendEntriesResponse::PartialSuccess(last) => Some(*last),
             AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
         };
         if let Some(last) = acknowledged {
-            self.sender.disks.saw(self.to, DiskState { vote: Some(vote), last });
+            self.sender.disks.record(self.to, DiskState { vote: Some(vote), last });
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn vote(
@@ -271,9 +279,9 @@ impl RaftNetworkV2<SimTypes> for Client {
             may_vote(&rpc, &node)?;
             node.raft.vote(rpc).await.map_err(|e| e.to_string())
         };
-        let answer = self.ask(&option, VOTE_TIMEOUT, serve).await?;
-        self.sender.disks.saw(self.to, DiskState { vote: Some(answer.vote.leader_id), last: None });
-        Ok(answer)
+        let response = self.call(&option, VOTE_TIMEOUT, serve).await?;
+        self.sender.disks.record(self.to, DiskState { vote: Some(response.vote.leader_id), last: None });
+        Ok(response)
     }
 
     async fn pre_vote(
@@ -281,13 +289,13 @@ impl RaftNetworkV2<SimTypes> for Client {
         rpc: VoteRequest<SimTypes>,
         option: RPCOption,
     ) -> Result<VoteResponse<SimTypes>, RpcError> {
-        self.sender.patience.allow_pre_vote().map_err(|why| unreachable_node(why.to_owned()))?;
+        self.sender.election_grace.allow_pre_vote().map_err(|why| unreachable_node(why.to_owned()))?;
         let serve = |node: Node| async move {
             may_vote(&rpc, &node)?;
-            node.patience.allow_pre_vote()?;
+            node.election_grace.allow_pre_vote()?;
             node.raft.pre_vote(rpc).await.map_err(|e| e.to_string())
         };
-        self.ask(&option, RESPONSE_TIMEOUT_MIN, serve).await
+        self.call(&option, RESPONSE_TIMEOUT_MIN, serve).await
     }
 
     async fn transfer_leader(
@@ -296,13 +304,13 @@ impl RaftNetworkV2<SimTypes> for Client {
         option: RPCOption,
     ) -> Result<openraft::raft::TransferLeaderResponse<SimTypes>, RpcError> {
         let serve = |node: Node| async move {
-            node.undamaged()?;
-            slow_flush::take_over(&node.raft, &node.patience, rpc, node.disk.flush_time())
+            node.check_no_rollback()?;
+            slow_flush::take_over(&node.raft, &node.election_grace, rpc, node.disk.flush_time())
                 .await
                 .map_err(|e| e.to_string())
         };
         // In konsuld, the receiver continues after the sender has given up.
-        self.ask(&option, VOTE_TIMEOUT, serve).await
+        self.call(&option, VOTE_TIMEOUT, serve).await
     }
 
     async fn full_snapshot(
@@ -314,18 +322,18 @@ impl RaftNetworkV2<SimTypes> for Client {
     ) -> Result<SnapshotResponse<SimTypes>, StreamingError<SimTypes>> {
         let last = snapshot.meta.last_log_id;
         let serve = |node: Node| async move {
-            node.undamaged()?;
+            node.check_no_rollback()?;
             node.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())
         };
-        let answer: SnapshotResponse<SimTypes> =
-            self.ask(&option, Duration::ZERO, serve).await.map_err(StreamingError::from)?;
-        if answer.vote.leader_id == vote.leader_id {
-            self.sender.disks.saw(self.to, DiskState { vote: Some(vote.leader_id), last });
+        let response: SnapshotResponse<SimTypes> =
+            self.call(&option, Duration::ZERO, serve).await.map_err(StreamingError::from)?;
+        if response.vote.leader_id == vote.leader_id {
+            self.sender.disks.record(self.to, DiskState { vote: Some(vote.leader_id), last });
         }
-        Ok(answer)
+        Ok(response)
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        Some(Backoff::new(std::iter::repeat(BACKOFF)))
+        Some(Backoff::new(std::iter::repeat(RETRY_BACKOFF)))
     }
 }

@@ -91,7 +91,7 @@ impl Oracle {
     }
 
     /// Records an event.
-    pub(crate) fn see(&self, event: Event) {
+    pub(crate) fn record(&self, event: Event) {
         let mut inner = self.lock();
         let inner = &mut *inner;
         let at = now() - inner.began;
@@ -113,7 +113,7 @@ impl Oracle {
             }
             inner.report.violation = match &event {
                 Event::Stuck(what) => Some(("liveness", (*what).to_owned())),
-                event => inner.invariants.iter_mut().find_map(|i| i.see(event).err().map(|what| (i.name(), what))),
+                event => inner.invariants.iter_mut().find_map(|i| i.check(event).err().map(|what| (i.name(), what))),
             }
             .map(|(invariant, what)| Violation { invariant, what, at });
         }

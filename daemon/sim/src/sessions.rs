@@ -10,23 +10,23 @@ use openraft_rt::{AsyncRuntime, WatchReceiver};
 use openraft_rt_sim::SimRuntime;
 use std::time::Duration;
 
-const LOOK: Duration = Duration::from_millis(50);
-const TOGETHER_MAX: usize = 16;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const BATCH_MAX: usize = 16;
 /// A command that is not committed within this time is proposed again.
-const WRITE_LIMIT: Duration = Duration::from_secs(2);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs as long as this incarnation of the node.
-pub(crate) async fn keep(network: Network, (id, life): (u64, u64), raft: Raft, machine: Machine) {
-    while network.lives(id, life) {
-        sleep(LOOK).await;
-        let Ok(expired) = machine.expired_sessions(leading_term(&raft), TOGETHER_MAX) else { return };
+pub(crate) async fn run_expiry(network: Network, (id, life): (u64, u64), raft: Raft, machine: Machine) {
+    while network.is_running(id, life) {
+        sleep(POLL_INTERVAL).await;
+        let Ok(expired) = machine.expired_sessions(leading_term(&raft), BATCH_MAX) else { return };
         if expired.is_empty() {
             continue;
         }
         let mut command = Vec::new();
         ExpireSessions(&expired).encode(&mut command);
         let write = raft.client_write(Proposal(machine.entry(&command)));
-        drop(SimRuntime::timeout(WRITE_LIMIT, write).await);
+        drop(SimRuntime::timeout(WRITE_TIMEOUT, write).await);
     }
 }
 

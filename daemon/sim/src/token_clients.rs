@@ -2,14 +2,14 @@
 //! The queried node authorizes its clients and may lag behind, while the write goes to the leader.
 
 use crate::clients::Clients;
-use crate::cluster::Running;
+use crate::cluster::RunningNode;
 use crate::event::Event;
 use crate::lockers::{has_stopped, propose, propose_encoded};
-use crate::machine::OPEN_KEY;
+use crate::machine::ANONYMOUS_KEY;
 use crate::mutant::Mutant;
 use crate::types::{now, sleep};
 use konsul_state::{
-    AclMode, AclToken, AclWrite, Command, KvWrite, Level, MANAGEMENT, Outcome, Proposal as _, Resource, RightsChecked,
+    AclChecked, AclMode, AclToken, AclWrite, Command, KvWrite, Level, MANAGEMENT, Outcome, Proposal as _, Resource,
 };
 use openraft_rt_sim::SimInstant;
 use rand::rngs::StdRng;
@@ -18,11 +18,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-const PAUSE: Duration = Duration::from_millis(20);
+const STEP_DELAY: Duration = Duration::from_millis(20);
 const USERS: usize = 3;
 
 /// The number of the token that is in use. Its accessor and its secret are derived from the number.
-type Current = Arc<Mutex<Option<u64>>>;
+type CurrentToken = Arc<Mutex<Option<u64>>>;
 
 fn secret(token: u64) -> [u8; 32] {
     let mut secret = [0; 32];
@@ -40,15 +40,15 @@ fn accessor(token: u64) -> [u8; 16] {
 pub(crate) async fn run(clients: Clients, seed: u64) {
     clients.left.fetch_add(1, Ordering::SeqCst);
     let mut rng = StdRng::seed_from_u64(seed);
-    let (current, uses): (Current, Arc<AtomicU64>) = Default::default();
+    let (current, uses): (CurrentToken, Arc<AtomicU64>) = Default::default();
     for _ in 0..USERS {
-        crate::types::spawn(bear(clients.clone(), Arc::clone(&current), Arc::clone(&uses), rng.random()));
+        crate::types::spawn(use_tokens(clients.clone(), Arc::clone(&current), Arc::clone(&uses), rng.random()));
     }
-    crate::types::spawn(pass_by(clients.clone(), rng.random()));
+    crate::types::spawn(write_anonymously(clients.clone(), rng.random()));
     let mut is_on = false;
     let mut token = 0;
     while !has_stopped(&clients) {
-        sleep(PAUSE).await;
+        sleep(STEP_DELAY).await;
         if !is_on {
             is_on = propose(&clients, &Command::Acl(AclWrite::Mode(AclMode::On))).await.is_some();
             continue;
@@ -66,15 +66,15 @@ pub(crate) async fn run(clients: Clients, seed: u64) {
         *current.lock().expect("nothing panics while it holds the lock") = Some(token);
         let until: SimInstant = now() + Duration::from_millis(rng.random_range(50..1_500));
         while now() < until && !has_stopped(&clients) {
-            sleep(PAUSE).await;
+            sleep(STEP_DELAY).await;
         }
         // Repeated until it is acknowledged, because the invariant applies from the acknowledgement on.
         while !has_stopped(&clients) {
             if propose(&clients, &Command::Acl(AclWrite::DeleteToken(accessor(token)))).await.is_some() {
-                clients.cluster.oracle.see(Event::TokenDeleted { token });
+                clients.cluster.oracle.record(Event::TokenDeleted { token });
                 break;
             }
-            sleep(PAUSE).await;
+            sleep(STEP_DELAY).await;
         }
         if rng.random_bool(0.5) {
             // The outcome does not matter, because access control is switched on again before the next token.
@@ -86,7 +86,7 @@ pub(crate) async fn run(clients: Clients, seed: u64) {
 }
 
 /// Uses the newest token all the time, even after its deletion.
-async fn bear(clients: Clients, current: Current, uses: Arc<AtomicU64>, seed: u64) {
+async fn use_tokens(clients: Clients, current: CurrentToken, uses: Arc<AtomicU64>, seed: u64) {
     clients.left.fetch_add(1, Ordering::SeqCst);
     let mut rng = StdRng::seed_from_u64(seed);
     while !has_stopped(&clients) {
@@ -95,17 +95,17 @@ async fn bear(clients: Clients, current: Current, uses: Arc<AtomicU64>, seed: u6
         let nodes = clients.cluster.running();
         let (Some(token), false) = (token, nodes.is_empty()) else { continue };
         let number = uses.fetch_add(1, Ordering::SeqCst);
-        clients.cluster.oracle.see(Event::TokenShown { token, number });
+        clients.cluster.oracle.record(Event::TokenShown { token, number });
         let is_done = write(&clients, &nodes[rng.random_range(0..nodes.len())], token).await;
         if is_done {
-            clients.cluster.oracle.see(Event::TokenAccepted { token, number });
+            clients.cluster.oracle.record(Event::TokenAccepted { token, number });
         }
     }
     clients.left.fetch_sub(1, Ordering::SeqCst);
 }
 
 /// Writes without a token, on nodes that believe access control to be off.
-async fn pass_by(clients: Clients, seed: u64) {
+async fn write_anonymously(clients: Clients, seed: u64) {
     clients.left.fetch_add(1, Ordering::SeqCst);
     let mut rng = StdRng::seed_from_u64(seed);
     while !has_stopped(&clients) {
@@ -115,14 +115,14 @@ async fn pass_by(clients: Clients, seed: u64) {
         else {
             continue;
         };
-        let (Ok(AclMode::Off), Ok(known)) = (view.acl_mode(), view.rights_taken()) else { continue };
+        let (Ok(AclMode::Off), Ok(known_revocation)) = (view.acl_mode(), view.revocation_index()) else { continue };
         drop(view);
-        let set = KvWrite::Set { key: OPEN_KEY, value: b"", flags: rng.random() };
+        let set = KvWrite::Set { key: ANONYMOUS_KEY, value: b"", flags: rng.random() };
         let mut command = Vec::new();
         if clients.cluster.mutant == Mutant::TrustsOff {
             Command::Kv(set).encode(&mut command);
         } else {
-            RightsChecked { known, by: None, proposal: &set }.encode(&mut command);
+            AclChecked { known_revocation, by: None, proposal: &set }.encode(&mut command);
         }
         propose_encoded(&clients, &command).await;
     }
@@ -130,20 +130,20 @@ async fn pass_by(clients: Clients, seed: u64) {
 }
 
 /// Writes as konsuld does: the command carries the index up to which the node knew the permissions.
-async fn write(clients: &Clients, node: &Running, token: u64) -> bool {
+async fn write(clients: &Clients, node: &RunningNode, token: u64) -> bool {
     let Ok(view) = node.machine.view() else { return false };
-    let holder = view.acl_holder(Some(&secret(token)), "dc1").ok().flatten();
-    if !holder.is_some_and(|holder| holder.rights.allows(Resource::Key, b"guarded", Level::Write)) {
+    let holder = view.acl_resolve(Some(&secret(token)), "dc1").ok().flatten();
+    if !holder.is_some_and(|holder| holder.permissions.allows(Resource::Key, b"guarded", Level::Write)) {
         return false;
     }
-    let Ok(known) = view.rights_taken() else { return false };
+    let Ok(known_revocation) = view.revocation_index() else { return false };
     drop(view);
     let set = KvWrite::Set { key: b"guarded", value: b"", flags: token };
     let mut command = Vec::new();
     if clients.cluster.mutant == Mutant::JudgesOnce {
         Command::Kv(set).encode(&mut command);
     } else {
-        RightsChecked { known, by: None, proposal: &set }.encode(&mut command);
+        AclChecked { known_revocation, by: None, proposal: &set }.encode(&mut command);
     }
     propose_encoded(clients, &command).await == Some(Outcome::Written(true))
 }

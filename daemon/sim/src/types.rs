@@ -16,7 +16,7 @@ pub(crate) type Vote = openraft::alias::VoteOf<SimTypes>;
 pub(crate) type Entry = openraft::alias::EntryOf<SimTypes>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<SimTypes>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<SimTypes>;
-pub(crate) type Patience = konsul_replication::storage::Patience<SimInstant>;
+pub(crate) type ElectionGrace = konsul_replication::storage::ElectionGrace<SimInstant>;
 
 /// The records of a complete state: table, key and value.
 pub(crate) type Records = Vec<(u8, Vec<u8>, Vec<u8>)>;

@@ -12,7 +12,7 @@ fn simulated(seed: u64, mutant: Mutant) -> Report {
 }
 
 /// Returns the first invariant that a mutant violates, from the first seed with a violation.
-fn caught(mutant: Mutant) -> &'static str {
+fn violated_invariant(mutant: Mutant) -> &'static str {
     (1..=SEEDS)
         .find_map(|seed| simulated(seed, mutant).violation)
         .unwrap_or_else(|| panic!("{mutant:?} passes {SEEDS} runs"))
@@ -20,7 +20,7 @@ fn caught(mutant: Mutant) -> &'static str {
 }
 
 /// Does the same for faults that lose data. A cluster that only stops does not count.
-fn caught_losing(mutant: Mutant) -> &'static str {
+fn violated_by_loss(mutant: Mutant) -> &'static str {
     let mut found =
         (1..=SEEDS).filter_map(|seed| simulated(seed, mutant).violation.map(|violation| violation.invariant));
     found
@@ -111,7 +111,7 @@ fn a_leader_that_takes_distance_for_a_failure_is_caught() {
 }
 
 #[test]
-fn a_run_with_the_same_seed_is_the_same_again() {
+fn runs_with_the_same_seed_are_identical() {
     assert_eq!(simulated(7, Mutant::None), simulated(7, Mutant::None));
     assert_ne!(simulated(7, Mutant::None).hash, simulated(8, Mutant::None).hash);
 }
@@ -119,30 +119,30 @@ fn a_run_with_the_same_seed_is_the_same_again() {
 #[test]
 fn a_log_that_confirms_before_the_flush_is_caught() {
     let nets = ["leader_completeness", "log_matching", "acked_write_survives", "reads_are_linearizable"];
-    assert!(nets.contains(&caught_losing(Mutant::TellsBeforeSync)));
+    assert!(nets.contains(&violated_by_loss(Mutant::TellsBeforeSync)));
 }
 
 #[test]
 fn a_vote_that_is_forgotten_is_caught() {
     // openraft detects some of these cases itself, and stops.
     let nets = ["leader_completeness", "log_matching", "acked_write_survives", "reads_are_linearizable", "liveness"];
-    assert!(nets.contains(&caught(Mutant::ForgetsVotes)));
+    assert!(nets.contains(&violated_invariant(Mutant::ForgetsVotes)));
 }
 
 #[test]
 fn a_node_that_continues_from_a_restored_disk_is_caught() {
     // openraft detects that acknowledged entries are missing, and stops.
     let nets = ["leader_completeness", "log_matching", "acked_write_survives", "reads_are_linearizable", "liveness"];
-    assert!(nets.contains(&caught(Mutant::ForgetsDisks)));
+    assert!(nets.contains(&violated_invariant(Mutant::ForgetsDisks)));
 }
 
 #[test]
-fn a_leader_that_does_not_ask_before_it_answers_is_caught() {
-    assert_eq!(caught(Mutant::ReadsUnasked), "reads_are_linearizable");
+fn a_leader_that_reads_without_confirming_leadership_is_caught() {
+    assert_eq!(violated_invariant(Mutant::ReadsUnasked), "reads_are_linearizable");
 }
 
 #[test]
-fn a_leader_that_renews_sessions_without_asking_is_caught() {
+fn a_leader_that_renews_sessions_without_confirming_leadership_is_caught() {
     let lonely = |mutant, seed| {
         run(seed, Options { time: Duration::from_secs(12), faults: Faults::LonelyLeaders, mutant }).unwrap().violation
     };
@@ -155,31 +155,31 @@ fn a_leader_that_renews_sessions_without_asking_is_caught() {
 }
 
 #[test]
-fn a_write_that_is_judged_by_old_rights_is_caught() {
-    assert_eq!(caught(Mutant::JudgesOnce), "deleted_tokens_are_worth_nothing");
+fn a_write_authorized_by_stale_permissions_is_caught() {
+    assert_eq!(violated_invariant(Mutant::JudgesOnce), "deleted_tokens_are_worth_nothing");
 }
 
 #[test]
 fn a_newcomer_that_answers_before_it_has_the_state_is_caught() {
-    assert_eq!(caught(Mutant::AnswersAtOnce), "newcomers_know_enough");
+    assert_eq!(violated_invariant(Mutant::AnswersAtOnce), "newcomers_know_enough");
 }
 
 #[test]
 fn a_write_that_trusts_that_access_control_is_off_is_caught() {
-    assert_eq!(caught(Mutant::TrustsOff), "guarded_writes_are_judged");
+    assert_eq!(violated_invariant(Mutant::TrustsOff), "guarded_writes_are_judged");
 }
 
 #[test]
 fn a_group_in_which_two_writes_of_one_key_share_an_index_is_caught() {
-    assert_eq!(caught(Mutant::SharesIndexes), "writes_have_indexes_of_their_own");
+    assert_eq!(violated_invariant(Mutant::SharesIndexes), "writes_have_indexes_of_their_own");
 }
 
 #[test]
-fn a_command_that_does_not_do_the_same_everywhere_is_caught() {
-    assert_eq!(caught(Mutant::AppliesByNode), "states_agree");
+fn a_nondeterministic_command_is_caught() {
+    assert_eq!(violated_invariant(Mutant::AppliesByNode), "states_agree");
 }
 
 #[test]
 fn a_cluster_that_stops_electing_leaders_is_caught() {
-    assert_eq!(caught(Mutant::NeverElects), "liveness");
+    assert_eq!(violated_invariant(Mutant::NeverElects), "liveness");
 }

@@ -5,7 +5,7 @@ use super::issuers::Issuers;
 use super::refusals::{Missing, Refusal, Refusals};
 use crate::clock::Clock;
 use konsul_api::sync::lock;
-use konsul_state::{ANONYMOUS, AclMode, Holder, Index, Rights, StateError, View};
+use konsul_state::{ANONYMOUS, AclMode, Index, Permissions, ResolvedToken, StateError, View};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -72,7 +72,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Known {
     index: Index,
-    holders: HashMap<Principal, Option<Arc<Holder>>>,
+    holders: HashMap<Principal, Option<Arc<ResolvedToken>>>,
 }
 
 impl Access {
@@ -131,7 +131,8 @@ impl Access {
         let holder = self.holder(asker.who, index, view)?;
         let holder = holder.filter(|holder| holder.expires_ms == 0 || now_ms < holder.expires_ms);
         if is_watched {
-            let nobody = || Arc::new(Holder { accessor: [0; 16], rights: Rights::default(), expires_ms: 0 });
+            let nobody =
+                || Arc::new(ResolvedToken { accessor: [0; 16], permissions: Permissions::default(), expires_ms: 0 });
             let holder = holder.unwrap_or_else(nobody);
             let watch = Watch { refusals: self.0.refusals.clone(), from: asker.from, clock: self.0.clock };
             return Ok(Guard::of(holder, index, Some(watch)));
@@ -139,7 +140,7 @@ impl Access {
         Ok(Guard::of(holder.ok_or(AccessError::Unknown)?, index, None))
     }
 
-    fn holder(&self, who: Principal, index: Index, view: &View) -> Result<Option<Arc<Holder>>, StateError> {
+    fn holder(&self, who: Principal, index: Index, view: &View) -> Result<Option<Arc<ResolvedToken>>, StateError> {
         let known = || lock(&self.0.known);
         {
             let known = known();
@@ -150,10 +151,11 @@ impl Access {
             }
         }
         let secret = if let Principal::Bearer(secret) = &who { Some(secret) } else { None };
-        let of_role = if who == Principal::Dns { view.acl_role_rights(DNS_ROLE, &self.0.datacenter)? } else { None };
+        let of_role =
+            if who == Principal::Dns { view.acl_role_permissions(DNS_ROLE, &self.0.datacenter)? } else { None };
         let holder = match of_role {
-            Some(rights) => Some(Arc::new(Holder { accessor: ANONYMOUS, rights, expires_ms: 0 })),
-            None => view.acl_holder(secret, &self.0.datacenter)?.map(Arc::new),
+            Some(permissions) => Some(Arc::new(ResolvedToken { accessor: ANONYMOUS, permissions, expires_ms: 0 })),
+            None => view.acl_resolve(secret, &self.0.datacenter)?.map(Arc::new),
         };
         let mut known = known();
         if known.index < index || known.holders.len() >= HOLDERS_MAX {

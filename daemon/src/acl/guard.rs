@@ -2,8 +2,8 @@
 
 use super::refusals::{Missing, Refusal, Refusals};
 use crate::clock::Clock;
-use konsul_api::acl::{AgentRights, AgentRule};
-use konsul_state::{Check, Holder, Index, Instance, Level, Resource, Rights, Rule, Service};
+use konsul_api::acl::{AgentPermissions, AgentRule};
+use konsul_state::{Check, Index, Instance, Level, Permissions, ResolvedToken, Resource, Rule, Service};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,7 +34,7 @@ pub struct Guard(Option<Judging>);
 
 #[derive(Debug, Clone)]
 struct Judging {
-    holder: Arc<Holder>,
+    holder: Arc<ResolvedToken>,
     /// Index of the last change of the permissions.
     index: Index,
     /// Set in watch mode: missing permissions are recorded, and the request is allowed.
@@ -55,44 +55,44 @@ impl Guard {
     pub const OPEN: Guard = Guard(None);
 
     /// Creates a guard that refuses requests for which the holder has no permission. With `watch`, it allows them and only records them.
-    pub(super) fn of(holder: Arc<Holder>, index: Index, watch: Option<Watch>) -> Guard {
+    pub(super) fn of(holder: Arc<ResolvedToken>, index: Index, watch: Option<Watch>) -> Guard {
         Guard(Some(Judging { holder, index, watch, has_hidden: Arc::default() }))
     }
 
     /// Creates the same guard as that of the server which described these permissions.
-    pub fn from_agent_rights(rights: &AgentRights) -> Guard {
+    pub fn from_agent_rights(rights: &AgentPermissions) -> Guard {
         if rights.open {
             return Guard::OPEN;
         }
         let rule = |rule: &AgentRule| {
             // A newer server may have more kinds of resources, which nothing here needs, and more levels, which must not allow anything.
-            let resource = Resource::of_word(&rule.resource)?;
-            let level = Level::of_word(&rule.level).unwrap_or(Level::Deny);
+            let resource = Resource::from_word(&rule.resource)?;
+            let level = Level::from_word(&rule.level).unwrap_or(Level::Deny);
             Some(Rule { resource, name: rule.name.clone(), is_prefix: rule.is_prefix, level })
         };
         let rules: Vec<Rule> = rights.rules.iter().filter_map(rule).collect();
-        let holder = Holder {
+        let holder = ResolvedToken {
             accessor: Uuid::try_parse(&rights.accessor).unwrap_or_default().into_bytes(),
-            rights: Rights::of(&rules).with_lists_apart(rights.lists_apart),
+            permissions: Permissions::of(&rules).with_list_level(rights.lists_apart),
             expires_ms: rights.expires_ms,
         };
         Guard::of(Arc::new(holder), Index::ZERO, None)
     }
 
     /// Creates the guard for a client of an agent. In watch mode, missing permissions are recorded in `refusals`.
-    pub fn on_agent(rights: &AgentRights, refusals: &Refusals, clock: Clock) -> Guard {
+    pub fn on_agent(rights: &AgentPermissions, refusals: &Refusals, clock: Clock) -> Guard {
         if !rights.watched {
             return Guard::from_agent_rights(rights);
         }
-        let Guard(judging) = Guard::from_agent_rights(&AgentRights { open: false, ..rights.clone() });
+        let Guard(judging) = Guard::from_agent_rights(&AgentPermissions { open: false, ..rights.clone() });
         let watch = Some(Watch { refusals: refusals.clone(), from: None, clock });
         Guard(judging.map(|judging| Judging { watch, ..judging }))
     }
 
     /// Describes the permissions of the client for an agent, which checks them itself.
-    pub fn agent_rights(&self) -> AgentRights {
+    pub fn agent_rights(&self) -> AgentPermissions {
         let Some(Judging { holder, watch, .. }) = &self.0 else {
-            return AgentRights { open: true, ..AgentRights::default() };
+            return AgentPermissions { open: true, ..AgentPermissions::default() };
         };
         let rule = |rule: Rule| AgentRule {
             resource: rule.resource.word().to_owned(),
@@ -100,14 +100,14 @@ impl Guard {
             is_prefix: rule.is_prefix,
             level: rule.level.word().to_owned(),
         };
-        AgentRights {
+        AgentPermissions {
             // Hosts of version 0.2.0 would refuse the requests otherwise.
             open: watch.is_some(),
             watched: watch.is_some(),
             accessor: Uuid::from_bytes(holder.accessor).to_string(),
             expires_ms: holder.expires_ms,
-            lists_apart: holder.rights.lists_are_apart(),
-            rules: holder.rights.rules().into_iter().map(rule).collect(),
+            lists_apart: holder.permissions.needs_list_level(),
+            rules: holder.permissions.rules().into_iter().map(rule).collect(),
         }
     }
 
@@ -141,13 +141,13 @@ impl Guard {
 
     /// Returns whether the client has this permission, without recording a missing one: for callers that also accept another permission.
     pub fn allows(&self, resource: Resource, name: &[u8], level: Level) -> bool {
-        self.0.as_ref().is_none_or(|judging| judging.holder.rights.allows(resource, name, level))
+        self.0.as_ref().is_none_or(|judging| judging.holder.permissions.allows(resource, name, level))
     }
 
     /// Returns whether the client may write at least one resource of this kind, without recording a missing permission.
     pub fn allows_writing_any(&self, resource: Resource) -> bool {
         let grants = |rule: &Rule| rule.resource == resource && rule.level == Level::Write;
-        self.0.as_ref().is_none_or(|judging| judging.holder.rights.rules().iter().any(grants))
+        self.0.as_ref().is_none_or(|judging| judging.holder.permissions.rules().iter().any(grants))
     }
 
     /// Like `require`, but for access control itself, and also enforced in watch mode. Otherwise any client could give itself permissions
@@ -159,7 +159,7 @@ impl Guard {
     /// Like `require`, but also enforced in watch mode.
     pub fn insist(&self, resource: Resource, name: &[u8], level: Level) -> Result<(), Denied> {
         let Some(Judging { holder, .. }) = &self.0 else { return Ok(()) };
-        if holder.rights.allows(resource, name, level) {
+        if holder.permissions.allows(resource, name, level) {
             return Ok(());
         }
         Err(Denied { accessor: holder.accessor, missing: Missing::of(resource, name, false, level) })
@@ -180,13 +180,14 @@ impl Guard {
     /// Returns whether a list of keys with this prefix can contain anything that the client may see.
     pub fn may_list(&self, prefix: &[u8]) -> bool {
         let Some(Judging { holder, watch: None, .. }) = &self.0 else { return true };
-        holder.rights.may_read_below(Resource::Key, prefix)
+        holder.permissions.may_read_below(Resource::Key, prefix)
     }
 
     /// Returns how much of such a resource the client may see.
     pub fn sight(&self, resource: Resource) -> Sight {
         let Some(Judging { holder, watch: None, .. }) = &self.0 else { return Sight::Everything };
-        match (holder.rights.allows_reading_tree(resource, b""), holder.rights.may_read_below(resource, b"")) {
+        match (holder.permissions.allows_reading_tree(resource, b""), holder.permissions.may_read_below(resource, b""))
+        {
             (true, _) => Sight::Everything,
             (false, true) => Sight::Part,
             (false, false) => Sight::Nothing,
@@ -196,7 +197,7 @@ impl Guard {
     /// Returns whether the client may see every key with this prefix, whichever exist.
     pub fn shows_tree(&self, prefix: &[u8]) -> bool {
         let Some(Judging { holder, watch: None, .. }) = &self.0 else { return true };
-        holder.rights.allows_reading_tree(Resource::Key, prefix)
+        holder.permissions.allows_reading_tree(Resource::Key, prefix)
     }
 
     /// Marks the response as one that may lack elements which the client may not see.
@@ -209,9 +210,9 @@ impl Guard {
         self.0.as_ref().is_some_and(|judging| judging.has_hidden.load(Ordering::Relaxed))
     }
 
-    fn judge(&self, is_allowed: impl Fn(&Rights) -> bool, missing: impl Fn() -> Missing) -> Result<(), Denied> {
+    fn judge(&self, is_allowed: impl Fn(&Permissions) -> bool, missing: impl Fn() -> Missing) -> Result<(), Denied> {
         let Some(Judging { holder, watch, .. }) = &self.0 else { return Ok(()) };
-        if is_allowed(&holder.rights) {
+        if is_allowed(&holder.permissions) {
             return Ok(());
         }
         let (accessor, missing) = (holder.accessor, missing());
@@ -297,21 +298,21 @@ mod tests {
     #[test]
     fn a_host_without_a_server_judges_as_the_server_does() {
         let rules = r#"key_prefix "app/" { policy = "list" } service "Web" { policy = "write" } operator = "deny""#;
-        let rights = Rights::of(&Rule::parse(rules).unwrap()).with_lists_apart(true);
-        let holder = Arc::new(Holder { accessor: [7; 16], rights, expires_ms: 9 });
+        let permissions = Permissions::of(&Rule::parse(rules).unwrap()).with_list_level(true);
+        let holder = Arc::new(ResolvedToken { accessor: [7; 16], permissions, expires_ms: 9 });
         let described = Guard::of(Arc::clone(&holder), Index::new(3), None).agent_rights();
         assert_eq!(described.accessor, "07070707-0707-0707-0707-070707070707");
         assert_eq!(Guard::from_agent_rights(&described).0.unwrap().holder, holder);
         assert!(Guard::from_agent_rights(&Guard::OPEN.agent_rights()).is_open());
         let refusals = Refusals::default();
-        let watched = AgentRights { open: true, watched: true, ..described.clone() };
+        let watched = AgentPermissions { open: true, watched: true, ..described.clone() };
         assert!(Guard::from_agent_rights(&watched).is_open(), "as version 0.2.0 reads it");
         let guard = Guard::on_agent(&watched, &refusals, Clock::start());
         assert_eq!(guard.agent_rights(), watched);
         assert_eq!(guard.require(Resource::Service, b"db", Level::Write), Ok(()));
         assert_eq!(refusals.listed()[0].missing, "service:write db");
         let unknown = AgentRule { level: "grant".to_owned(), ..described.rules[0].clone() };
-        let guard = Guard::from_agent_rights(&AgentRights { rules: vec![unknown], ..described });
+        let guard = Guard::from_agent_rights(&AgentPermissions { rules: vec![unknown], ..described });
         assert!(!guard.allows(Resource::Key, b"app/a", Level::Read));
     }
 }

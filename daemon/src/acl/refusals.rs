@@ -174,7 +174,7 @@ impl Refusals {
     /// Records what an agent has refused. `from`: its address.
     pub fn learn(&self, list: &[konsul_api::acl::Refusal], from: Option<IpAddr>, now_ms: u64) {
         for refusal in list {
-            let kind = Resource::of_word(&refusal.resource).zip(Level::of_word(&refusal.access));
+            let kind = Resource::from_word(&refusal.resource).zip(Level::from_word(&refusal.access));
             // A newer host may know more kinds.
             let Some((resource, level)) = kind else { continue };
             let missing = Missing::of(resource, refusal.name.as_bytes(), refusal.prefix, level);

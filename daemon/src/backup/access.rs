@@ -110,7 +110,7 @@ fn steps(archive: &View) -> Result<[Vec<Change>; 3], StateError> {
             holders.push(Change::of(&AclWrite::Token(AclToken { sealed: &[], ..token })));
         }
     }
-    if archive.acl_is_hosts_only()? {
+    if archive.is_local_admin_only()? {
         holders.push(Change::of(&AclWrite::HostsOnly(true)));
     }
     if archive.acl_key_list()? {

@@ -272,7 +272,7 @@ impl Archive {
         if bytes > bytes_max {
             return Err(ArchiveError::TooLarge { bytes, max: bytes_max });
         }
-        let scratch = Scratch::make(scratch).map_err(|source| ArchiveError::Scratch { source })?;
+        let scratch = Scratch::create(scratch).map_err(|source| ArchiveError::Scratch { source })?;
         self.load(scratch.store())?;
         let load = |source| ArchiveError::Load { source };
         let view = scratch.store().view().map_err(load)?;

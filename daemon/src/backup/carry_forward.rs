@@ -66,7 +66,7 @@ pub fn carry_forward(store: &Store, first: Index, name: &str, row: AuditEvent<'_
     }
     log.apply(&Command::Audit(vec![row]))?;
     let last = log.next;
-    match log.apply(&Command::Admit(AdmitMember { wished: 0, name }))? {
+    match log.apply(&Command::Admit(AdmitMember { requested_id: 0, name }))? {
         Outcome::Admitted { node_id } => Ok(Forwarded { node_id, last }),
         other => Err(ForwardError::Unexpected { outcome: format!("{other:?}") }),
     }
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn no_session_is_carried_forward_nor_a_key_that_ends_with_it() {
         let dir = tempfile::tempdir().unwrap();
-        let scratch = Scratch::make(dir.path()).unwrap();
+        let scratch = Scratch::create(dir.path()).unwrap();
         let mut log = Log { store: scratch.store(), next: Index::new(1) };
         log.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_OF_SESSIONS })).unwrap();
         let node = Node { name: "host", address: "10.0.0.1", ..Node::default() };

@@ -2,17 +2,17 @@
 
 use super::archive::{Archive, FORMAT, Made};
 use super::header::Header;
-use konsul_api::archive::{ArchiveFacts, ArchiveMaker};
+use konsul_api::archive::{ArchiveCreator, ArchiveInfo};
 use konsul_api::time::rfc3339;
 
 impl Archive {
-    pub fn facts(&self) -> ArchiveFacts {
+    pub fn facts(&self) -> ArchiveInfo {
         facts(&self.header, &self.id, &self.sha256, self.bytes(), self.until.wall_ms, self.datacenter.clone())
     }
 }
 
 impl Made {
-    pub fn facts(&self) -> ArchiveFacts {
+    pub fn facts(&self) -> ArchiveInfo {
         facts(&self.header, &self.id, &self.sha256, self.bytes(), self.until.wall_ms, self.datacenter.clone())
     }
 }
@@ -24,8 +24,8 @@ fn facts(
     bytes: u64,
     until_ms: u64,
     datacenter: Option<String>,
-) -> ArchiveFacts {
-    ArchiveFacts {
+) -> ArchiveInfo {
+    ArchiveInfo {
         id: konsul_state::Digest(*id).to_string(),
         sha256: konsul_state::Digest(*sha256).to_string(),
         format: FORMAT,
@@ -35,7 +35,7 @@ fn facts(
         term: header.last.committed_leader_id().term,
         created: rfc3339(header.created_ms),
         until: if until_ms == 0 { String::new() } else { rfc3339(until_ms) },
-        maker: ArchiveMaker { made_by: header.made_by.clone(), version: header.version.clone(), datacenter },
+        maker: ArchiveCreator { made_by: header.made_by.clone(), version: header.version.clone(), datacenter },
         members: header.members.clone(),
         keys: header.keys,
         records: header.records,

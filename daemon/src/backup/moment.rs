@@ -8,7 +8,7 @@
 //! accepted later than their leader's clock says. A point in time in between is refused. The exception is a clock that was far behind and
 //! then returned, as after a start with an empty battery: it is the wrong one, and casts no doubt on the time before.
 
-use konsul_api::{archive::LOG_ENDS, time::rfc3339};
+use konsul_api::{archive::LOG_END_MESSAGE, time::rfc3339};
 use konsul_state::Times;
 
 /// The clocks of successive leaders may differ by this much without any doubt about a point in time. `konsulctl doctor` reports larger
@@ -61,7 +61,7 @@ pub struct Reached {
 pub enum Unknown {
     #[error("the base archive is newer than the requested time")]
     Late,
-    #[error("{}{last}{} (--to-index {last} gives that state)", LOG_ENDS, accepted(*time_ms))]
+    #[error("{}{last}{} (--to-index {last} gives that state)", LOG_END_MESSAGE, accepted(*time_ms))]
     Ends { last: u64, time_ms: u64 },
     #[error(
         "the log entries {first} to {last} have no time: the cluster had version 2 (`konsulctl upgrade finalize` changes that), or \

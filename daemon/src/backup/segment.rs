@@ -6,7 +6,7 @@ use super::moment::{Accepted, Stamp};
 use crate::raft_types::{Entry, EntryPayload};
 use crate::storage::codec;
 use bytes::Bytes;
-use konsul_api::archive::{MAGIC, SegmentFacts};
+use konsul_api::archive::{MAGIC, SegmentInfo};
 use konsul_api::number::to_u64;
 use konsul_api::time::rfc3339;
 use konsul_state::{Digest, Reader, Writer, decode_versioned, encode_versioned, fields, times_of};
@@ -39,7 +39,7 @@ pub(super) struct SegmentHead {
 }
 
 /// Creates the file of a segment with these entries. There must be at least one.
-pub fn make_segment(lineage: Lineage, entries: &[Entry]) -> io::Result<(Vec<u8>, SegmentFacts)> {
+pub fn make_segment(lineage: Lineage, entries: &[Entry]) -> io::Result<(Vec<u8>, SegmentInfo)> {
     let mut plain = Writer::new();
     for entry in entries {
         let mut record = Writer::new();
@@ -60,7 +60,7 @@ pub fn make_segment(lineage: Lineage, entries: &[Entry]) -> io::Result<(Vec<u8>,
     };
     let (mut file, id) = head(&encode_versioned(SEGMENT, &header));
     file.extend_from_slice(&content);
-    let facts = SegmentFacts {
+    let facts = SegmentInfo {
         id: Digest(id).to_string(),
         cluster_id: uuid::Uuid::from_bytes(lineage.cluster_id).to_string(),
         epoch: lineage.epoch,

@@ -52,7 +52,10 @@ fields!(Record { first_id_max, servers });
 impl Server {
     /// Returns the destination that an operator has configured there for the cluster.
     fn chosen(&self) -> Option<BackupDestination> {
-        self.destination.as_ref().map(StoredDestination::shown).filter(|shown| shown.is_chosen() && !self.has_own_copy)
+        self.destination
+            .as_ref()
+            .map(StoredDestination::shown)
+            .filter(|shown| shown.is_configured() && !self.has_own_copy)
     }
 
     fn merge(&mut self, settings: &BackupSettings) {
@@ -136,7 +139,7 @@ pub fn cluster_destination(servers: &[BackupServer]) -> Option<(&BackupDestinati
     // Of several maxima, the last one is returned.
     known.iter().copied().rev().max_by_key(|(one, _)| {
         let users = known.iter().filter(|(other, _)| other == one).count();
-        (one.is_chosen(), one.is_bucket(), !one.encryption.is_empty(), users)
+        (one.is_configured(), one.is_bucket(), !one.encryption.is_empty(), users)
     })
 }
 

@@ -6,7 +6,7 @@ use super::servers::{StoredDestination, cluster_destination, with_settings};
 use crate::metrics;
 use crate::raft::{Consensus, MemberStatus};
 use konsul_api::archive::{
-    BackupDestination, BackupDone, BackupFailure, BackupKind, BackupReport, BackupServer, BackupStatus,
+    BackupDestination, BackupFailure, BackupKind, BackupReport, BackupServer, BackupStatus, CompletedBackup,
     RestorablePeriod,
 };
 use konsul_api::time::rfc3339;
@@ -69,7 +69,7 @@ impl Scope {
         // The machine with the private key may test a copy of the newest archive.
         let is_from_there = Path::new(&at.location).starts_with(&cluster.location)
             || status.on_shelf.as_ref().is_some_and(|newest| newest.index == told.index);
-        if !cluster.is_chosen() || (told.kind == BackupKind::Verified && is_from_there) {
+        if !cluster.is_configured() || (told.kind == BackupKind::Verified && is_from_there) {
             Self::Age
         } else {
             Self::ExtraCopy
@@ -129,9 +129,9 @@ pub async fn record_success(
     Ok((told.on_shelf && is_own).then_some(JobResult::Resolved { node_id: node.id }))
 }
 
-fn shown(done: Done, source: Option<Source>) -> BackupDone {
+fn shown(done: Done, source: Option<Source>) -> CompletedBackup {
     let source = source.filter(|source| source.done == done);
-    BackupDone {
+    CompletedBackup {
         time: rfc3339(done.time_ms),
         index: done.index,
         bytes: done.bytes,

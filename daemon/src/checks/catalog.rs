@@ -2,7 +2,7 @@
 
 use crate::watch::{Topic, Watch, Watches};
 use futures_util::future::BoxFuture;
-use konsul_state::{CatalogWrite, DecodeError, HostRows, Index, NotApplied, StateError, View, Watched};
+use konsul_state::{CatalogWrite, DecodeError, HostRows, Index, NotApplied, StateError, View, WatchKind};
 use sha2::{Digest as _, Sha256};
 use std::error::Error;
 
@@ -113,20 +113,20 @@ pub enum CatalogError {
 
 /// Subscribes as [`Catalog::changes`] describes, for a catalog with a state on this host.
 pub fn subscribe(watches: &Watches, host: &str) -> Box<dyn Changes> {
-    Box::new(watches.on(vec![Topic::key(Watched::Hosts, host.to_ascii_lowercase().as_bytes())]))
+    Box::new(watches.subscribe(vec![Topic::key(WatchKind::Hosts, host.to_ascii_lowercase().as_bytes())]))
 }
 
 /// Subscribes to changes of the rows of all hosts.
 pub fn subscribe_to_hosts(watches: &Watches) -> Box<dyn Changes> {
-    Box::new(watches.on(vec![Topic::prefix(Watched::Hosts, b"")]))
+    Box::new(watches.subscribe(vec![Topic::prefix(WatchKind::Hosts, b"")]))
 }
 
 /// Subscribes as [`Catalog::changes_of`] describes. A change of a check of the host is reported for each service on it.
 pub fn subscribe_to(watches: &Watches, host: &str, service: Option<&str>) -> Box<dyn Changes> {
     let key = |table, name: &str| Topic::key(table, name.to_ascii_lowercase().as_bytes());
-    Box::new(watches.on(match service {
-        Some(name) => vec![key(Watched::Services, name), key(Watched::Checks, name)],
-        None => vec![key(Watched::Nodes, host), key(Watched::Checks, ""), Topic::prefix(Watched::Services, b"")],
+    Box::new(watches.subscribe(match service {
+        Some(name) => vec![key(WatchKind::Services, name), key(WatchKind::Checks, name)],
+        None => vec![key(WatchKind::Nodes, host), key(WatchKind::Checks, ""), Topic::prefix(WatchKind::Services, b"")],
     }))
 }
 

@@ -20,7 +20,7 @@ struct OneState {
 impl OneState {
     fn new() -> Arc<OneState> {
         let dir = tempfile::tempdir().unwrap();
-        let scratch = Scratch::make(dir.path()).unwrap();
+        let scratch = Scratch::create(dir.path()).unwrap();
         let state = OneState { scratch, watches: Watches::new(), index: Mutex::default(), dir };
         let mut form = Vec::new();
         Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_OF_SESSIONS }).encode(&mut form);

@@ -62,7 +62,7 @@ pub async fn begin(seat: &NewNode, pool: &Pool, promise: &FoundingPromise) -> (I
             match ask(seat, pool, address).await {
                 Some(JoinAnswer::Granted { cluster_id, epoch, node_id, datacenter, .. }) => {
                     tracing::info!(node = node_id, via = %address, "joined the cluster");
-                    let identity = Identity { cluster_id, node_id, name: seat.name.clone(), former: false, epoch };
+                    let identity = Identity { cluster_id, node_id, name: seat.name.clone(), is_founder: false, epoch };
                     return (identity, datacenter);
                 }
                 Some(JoinAnswer::NotMember { promised: given }) => {
@@ -95,7 +95,7 @@ fn form(seat: &NewNode) -> Identity {
     let cluster_id = uuid::Uuid::new_v4().into_bytes();
     let node_id = if seat.wished == 0 { 1 } else { seat.wished };
     tracing::info!(node = node_id, cluster = %uuid::Uuid::from_bytes(cluster_id), "forming a new cluster");
-    Identity { cluster_id, node_id, name: seat.name.clone(), former: true, epoch: 0 }
+    Identity { cluster_id, node_id, name: seat.name.clone(), is_founder: true, epoch: 0 }
 }
 
 /// Asks one peer, and then the leader that it names.

@@ -151,7 +151,7 @@ impl OwnAddress {
             return self.wanted().await;
         }
         let Some(peer) = self.consensus.member(id) else { return WantedAddress::Unknown };
-        let response = self.consensus.ask_member(&peer, &[MARK], RESPONSE_TIMEOUT).await;
+        let response = self.consensus.call_member(&peer, &[MARK], RESPONSE_TIMEOUT).await;
         response.map_or(WantedAddress::Unknown, |response| WantedAddress::decode(&response))
     }
 }

@@ -24,7 +24,7 @@ pub async fn measure(consensus: &Consensus, clock: Clock) -> BTreeMap<u64, u64> 
             return Some((peer.id, 0));
         }
         let sent_ms = clock.wall().as_millis();
-        let response = consensus.ask_member(&peer, &[MARK], RESPONSE_TIMEOUT).await.ok()?;
+        let response = consensus.call_member(&peer, &[MARK], RESPONSE_TIMEOUT).await.ok()?;
         let there_ms = std::str::from_utf8(&response).ok()?.parse().ok()?;
         Some((peer.id, skew_ms(sent_ms, there_ms, clock.wall().as_millis())))
     });

@@ -100,7 +100,7 @@ pub async fn of_members(consensus: &Consensus, own: &str) -> Vec<MemberDatacente
             let name = if peer.id == myself {
                 own.to_owned()
             } else {
-                let answer = consensus.ask_member(&peer, &[MARK], ASK_TIMEOUT).await.ok()?;
+                let answer = consensus.call_member(&peer, &[MARK], ASK_TIMEOUT).await.ok()?;
                 str::from_utf8(answer.strip_prefix(&[MARK])?).ok()?.to_owned()
             };
             Some(MemberDatacenter { member: peer.info.name, name })

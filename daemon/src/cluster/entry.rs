@@ -97,7 +97,7 @@ impl Newcomer {
         let files = IdentityFiles::in_data_dir(&self.data_dir);
         let material = identity::found(&files, &mut keys, &first, Term { now_ms, life: self.life })?;
         tracing::info!(cluster = %uuid::Uuid::from_bytes(cluster_id), "forming a new cluster");
-        let identity = Identity { cluster_id, node_id: FIRST, name: self.name.clone(), former: true, epoch: 0 };
+        let identity = Identity { cluster_id, node_id: FIRST, name: self.name.clone(), is_founder: true, epoch: 0 };
         Ok(Entry { identity, material, rpc, datacenter: ToldDatacenter(None), fork: ToldFork(None) })
     }
 }
@@ -315,7 +315,7 @@ impl JoinParameters<'_> {
         let kept = IdentityFiles::in_data_dir(&me.data_dir).store(&material);
         kept.map_err(|error| EnterError::Failed { why: chain(&error) })?;
         tracing::info!(node = node_id, cluster = %uuid::Uuid::from_bytes(cluster_id), "admitted to the cluster");
-        let identity = Identity { cluster_id, node_id, name: me.name.clone(), former: false, epoch };
+        let identity = Identity { cluster_id, node_id, name: me.name.clone(), is_founder: false, epoch };
         Ok(Entry { identity, material, rpc, datacenter, fork })
     }
 }

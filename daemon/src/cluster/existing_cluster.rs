@@ -13,7 +13,7 @@ const ASK: Duration = Duration::from_secs(3);
 /// it.
 pub async fn neighbour(points: &[ContactPoint]) -> Option<String> {
     let asked = points.iter().map(|point| async move {
-        match peer::who(&point.address, ASK).await {
+        match peer::server_identity(&point.address, ASK).await {
             Ok(shown) => shown.map(|certified| {
                 let (source, name, address) = (point.source.name(), certified.name, &point.address);
                 format!(

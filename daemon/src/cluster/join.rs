@@ -1,7 +1,7 @@
 //! The request of a node that wants to become a member without a token, and the response.
 
 use super::datacenter::ToldDatacenter;
-use crate::raft::{SupportedVersions, ToldVersion};
+use crate::raft::{ReportedVersion, SupportedVersions};
 use konsul_state::{Decode, DecodeError, Reader, encode_versioned, fields, variants};
 
 const VERSION: u8 = 1;
@@ -31,7 +31,7 @@ pub enum JoinAnswer {
         /// How often the cluster was recovered by force.
         epoch: u32,
         node_id: u64,
-        cluster_version: ToldVersion,
+        cluster_version: ReportedVersion,
         datacenter: ToldDatacenter,
     },
     /// The node is in no cluster itself. `promised`: it lets the client form one.
@@ -101,13 +101,13 @@ mod tests {
         assert_eq!(JoinRequest::decode(&request.encode()), Ok(request));
         // Earlier programs do not send the versions that they support.
         let old = JoinRequest::decode(b"\x01\x01a\x03\x03h:1\x0ahttp://h:2\x01").unwrap();
-        assert_eq!((old.http.as_str(), old.understands), ("http://h:2", SupportedVersions::UNSAID));
+        assert_eq!((old.http.as_str(), old.understands), ("http://h:2", SupportedVersions::LEGACY));
         for answer in [
             JoinAnswer::Granted {
                 cluster_id: [7; 16],
                 epoch: 2,
                 node_id: 9,
-                cluster_version: ToldVersion(3),
+                cluster_version: ReportedVersion(3),
                 datacenter: eu1(),
             },
             JoinAnswer::NotMember { promised: true },
@@ -137,7 +137,7 @@ mod tests {
                 cluster_id: [7; 16],
                 epoch: 2,
                 node_id: 9,
-                cluster_version: ToldVersion(3),
+                cluster_version: ReportedVersion(3),
                 datacenter: eu1(),
             },
             JoinAnswer::NotLeader { rpc: "h:1".into() },

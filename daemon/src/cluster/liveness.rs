@@ -259,7 +259,7 @@ impl AgentLiveness {
 
 /// Sends a report to the leader, and returns its findings; `None`: it has not answered.
 async fn ask(consensus: &Consensus, leader: &Peer, report: &[u8]) -> Option<Findings> {
-    let answer = match consensus.ask_member(leader, report, ROUND).await {
+    let answer = match consensus.call_member(leader, report, ROUND).await {
         Ok(answer) => answer,
         Err(error) => {
             tracing::debug!(%error, "the leader did not receive which agents this server heard");

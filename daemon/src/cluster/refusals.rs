@@ -69,7 +69,7 @@ async fn ask_others(consensus: &Consensus, request: &[u8]) -> Vec<(String, Optio
     let mut questions = Vec::new();
     for MemberStatus { peer, .. } in status.members.into_iter().filter(|member| member.peer.id != myself) {
         questions.push(async move {
-            let answer = consensus.ask_member(&peer, request, ASK_TIMEOUT).await.ok();
+            let answer = consensus.call_member(&peer, request, ASK_TIMEOUT).await.ok();
             (peer.info.name, answer.and_then(|answer| serde_json::from_slice(&answer).ok()))
         });
     }

@@ -2,7 +2,7 @@
 
 use super::{Config, Problem, TlsMode};
 use crate::checks::{Definitions, ScriptChecks};
-use crate::tls::{ClientTls, Tls, TlsError, unread_certificate};
+use crate::tls::{ClientTls, Tls, TlsError, skipped_cert_warning};
 use konsul_api::error::chain;
 use std::io::ErrorKind;
 
@@ -47,14 +47,14 @@ fn unread_certificates(config: &Config) -> Vec<Problem> {
     let of_nodes = config.tls.files.iter().flat_map(|files| [&files.cert_file, &files.ca_file]);
     let of_clients = https.files.iter().map(|files| &files.cert_file).chain(&https.client_ca_file);
     let paths = of_nodes.map(|path| ("tls", path)).chain(of_clients.map(|path| ("https", path)));
-    paths.filter_map(|(section, path)| Some(Problem::in_section(section, unread_certificate(path)?))).collect()
+    paths.filter_map(|(section, path)| Some(Problem::in_section(section, skipped_cert_warning(path)?))).collect()
 }
 
 fn of_nodes(config: &Config) -> Option<TlsError> {
     let is_used = !config.has_own_authority() && config.tls.mode != TlsMode::Off;
     let files = config.tls.files.clone().filter(|_| is_used)?;
     // Other nodes make the same checks as a reload.
-    let opened = Tls::open(files.clone()).and_then(|tls| tls.fresh(files.clone()).map(|_| tls.name()));
+    let opened = Tls::open(files.clone()).and_then(|tls| tls.stage(files.clone()).map(|_| tls.name()));
     match opened {
         Ok(name) => name.filter(|name| *name != config.node.name).map(|found| TlsError::OtherNode {
             path: files.cert_file,

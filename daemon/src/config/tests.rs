@@ -200,7 +200,7 @@ async fn a_member_keeps_its_name_when_its_host_is_called_otherwise() {
 
     let metrics = Metrics::new("n", "dc1");
     let mut storage = Storage::open(&fresh.config().storage(), Watches::new(), &metrics.storage).unwrap();
-    let identity = Identity { cluster_id: [7; 16], node_id: 1, name: "before".into(), former: true, epoch: 0 };
+    let identity = Identity { cluster_id: [7; 16], node_id: 1, name: "before".into(), is_founder: true, epoch: 0 };
     storage.become_member(identity).await.unwrap();
     // `--print-config` reads the data directory like this while a daemon runs.
     storage.close().await.unwrap();

@@ -253,9 +253,9 @@ impl Subscription<'_> {
     async fn follow(&self, questions: Vec<Query>) -> NotShown {
         let watches = self.worker.consensus.watches();
         let topics: HashSet<_> = questions.iter().flat_map(|question| self.resolver.topics(question)).collect();
-        let mut changes = watches.on(topics.into_iter().collect());
+        let mut changes = watches.subscribe(topics.into_iter().collect());
         let followed = |question| {
-            let last_change = watches.on(self.resolver.topics(&question)).last_change();
+            let last_change = watches.subscribe(self.resolver.topics(&question)).last_change();
             Followed { question, last_change, progress: Progress::New }
         };
         let mut followed: Vec<Followed> = questions.into_iter().map(followed).collect();

@@ -14,7 +14,7 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, RecordType};
 use konsul_api::sync::lock;
-use konsul_state::{Check, CheckStatus, Instance, Node, Row, StateError, View, Watched};
+use konsul_state::{Check, CheckStatus, Instance, Node, Row, StateError, View, WatchKind};
 use rand::seq::IndexedRandom as _;
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -53,14 +53,15 @@ pub(super) struct Lookup<'a> {
 /// Returns the topics on which an answer depends, as far as the question determines them.
 pub(super) fn topics(zone: &Zone, name: &Name, kind: RecordType) -> Vec<Topic> {
     let NameCategory::Ours(domain) = zone.place(name) else { return Vec::new() };
-    let of_service = |name: &str| [Watched::Services, Watched::Checks].map(|it| Topic::key(it, name.as_bytes())).into();
+    let of_service =
+        |name: &str| [WatchKind::Services, WatchKind::Checks].map(|it| Topic::key(it, name.as_bytes())).into();
     match (kind, zone.subject(name, domain)) {
         (RecordType::SOA | RecordType::NS, Subject::Parent) => of_service(SERVERS),
         (_, Subject::Service { name, .. }) => of_service(&name),
-        (_, Subject::Node { name }) => vec![Topic::key(Watched::Nodes, name.as_bytes())],
+        (_, Subject::Node { name }) => vec![Topic::key(WatchKind::Nodes, name.as_bytes())],
         // A prepared query may select any service.
         (_, Subject::Query { .. }) => {
-            let tables = [Watched::PreparedQueries, Watched::Nodes, Watched::Services, Watched::Checks];
+            let tables = [WatchKind::PreparedQueries, WatchKind::Nodes, WatchKind::Services, WatchKind::Checks];
             tables.map(|table| Topic::prefix(table, b"")).into()
         }
         (_, Subject::Address(_) | Subject::Parent | Subject::Nothing) => Vec::new(),

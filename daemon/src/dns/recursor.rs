@@ -6,8 +6,8 @@
 use super::config::{DnsConfig, Recursion};
 use super::message;
 use super::zone::{NameCategory, Zone};
-use crate::clock::places::{Place, Places};
-use crate::clock::rate::household;
+use crate::clock::rate::client_prefix;
+use crate::clock::slots::{ClientSlot, ClientSlots};
 use crate::metrics::{DnsMetrics, DnsResult};
 use crate::open_files;
 use futures_util::StreamExt as _;
@@ -49,7 +49,7 @@ pub(super) struct Recursor {
     answers_reverse: bool,
     udp_bytes_max: usize,
     metrics: DnsMetrics,
-    permits: Arc<Places<IpAddr>>,
+    permits: Arc<ClientSlots<IpAddr>>,
     lookups: RefCell<HashMap<Question, SharedAnswer>>,
     tasks: TaskTracker,
 }
@@ -71,7 +71,7 @@ pub(super) struct Unfinished {
     /// The reply of this host: an error, or an alias.
     own: Message,
     question: Question,
-    _permit: Place<IpAddr>,
+    _permit: ClientSlot<IpAddr>,
 }
 
 impl Recursor {
@@ -83,7 +83,7 @@ impl Recursor {
             answers_reverse: config.answers_reverse,
             udp_bytes_max: config.udp.bytes_max,
             metrics,
-            permits: Places::new(QUERIES_MAX, QUERIES_PER_CLIENT_MAX),
+            permits: ClientSlots::new(QUERIES_MAX, QUERIES_PER_CLIENT_MAX),
             lookups: RefCell::default(),
             tasks: TaskTracker::new(),
         }))
@@ -124,7 +124,7 @@ impl Recursor {
             dnssec_ok: Message::from_vec(query).ok()?.edns.is_some_and(|edns| edns.flags().dnssec_ok),
             checking_disabled: own.metadata.checking_disabled,
         };
-        if is_allowed && let Some(permit) = self.permits.enter(household(client)) {
+        if is_allowed && let Some(permit) = self.permits.try_acquire(client_prefix(client)) {
             return Some(Unfinished { recursor: Rc::clone(self), own, question, _permit: permit });
         }
         if is_error && is_allowed {

@@ -8,7 +8,7 @@ use super::recursor::{Recursor, Unfinished};
 use super::resolver::{Protocol, Resolver};
 use super::zone::NameCategory;
 use crate::acl::Access;
-use crate::clock::rate::{Rate, RateConfig};
+use crate::clock::rate::{RateConfig, RateLimit};
 use crate::metrics::{DnsMetrics, DnsResult};
 use crate::raft::{Consensus, ReadError, ReadPermit};
 use crate::standby;
@@ -58,7 +58,7 @@ impl Client {
 pub(super) struct Admission {
     /// Networks without that limit.
     exempt: Vec<IpNet>,
-    rate: Rate,
+    rate: RateLimit,
     recursor: Option<Rc<Recursor>>,
     pub(super) metrics: DnsMetrics,
 }
@@ -67,7 +67,7 @@ impl Admission {
     pub(super) fn new(config: &DnsConfig, metrics: DnsMetrics) -> Admission {
         let limits = &config.udp.rate;
         // All addresses of a network share one limit, so exempt addresses are checked before.
-        let rate = Rate::new(RateConfig { exempt: Vec::new(), ..limits.clone() });
+        let rate = RateLimit::new(RateConfig { exempt: Vec::new(), ..limits.clone() });
         Admission { exempt: limits.exempt.clone(), rate, recursor: Recursor::new(config, metrics.clone()), metrics }
     }
 
@@ -114,7 +114,7 @@ impl Admission {
     /// send queries with the address of a victim, which then receives the replies.
     fn may_send(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
-        self.exempt.iter().any(|exempt| exempt.contains(&address)) || self.rate.ask(network(address)).is_ok()
+        self.exempt.iter().any(|exempt| exempt.contains(&address)) || self.rate.check(network(address)).is_ok()
     }
 
     pub(super) fn count(&self, request: &Request, result: DnsResult) {
@@ -202,7 +202,7 @@ impl Responder {
         let (consensus, permit) = (self.consensus.get()?, permit?);
         let begun = Instant::now();
         let watch = match place {
-            NameCategory::Ours(_) => Some(consensus.watches().on(self.resolver.topics(question))),
+            NameCategory::Ours(_) => Some(consensus.watches().subscribe(self.resolver.topics(question))),
             NameCategory::Reverse(_) | NameCategory::Foreign => None,
         };
         let read = || {

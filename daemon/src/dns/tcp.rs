@@ -3,8 +3,8 @@
 use super::config::TcpLimits;
 use super::message::with_length;
 use super::responder::{Admission, Client, Responder};
-use crate::clock::places::Places;
-use crate::clock::rate::household;
+use crate::clock::rate::client_prefix;
+use crate::clock::slots::ClientSlots;
 use crate::metrics::DnsMetrics;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -54,14 +54,14 @@ impl Answers for Responder {
 
 /// The open connections.
 pub(super) struct Connections {
-    places: Arc<Places<IpAddr>>,
+    places: Arc<ClientSlots<IpAddr>>,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
 
 impl Connections {
     pub(super) fn new(limits: TcpLimits, stop: CancellationToken) -> Rc<Connections> {
-        let places = Places::new(limits.connections_max, limits.connections_per_client_max);
+        let places = ClientSlots::new(limits.connections_max, limits.connections_per_client_max);
         Rc::new(Connections { places, stop, tasks: TaskTracker::new() })
     }
 
@@ -86,7 +86,7 @@ pub(super) async fn serve<A: Answers>(listener: std::net::TcpListener, responder
                 responder.metrics().refused_connections.inc();
                 tracing::debug!(%client, "too many DNS connections for the limit of open files");
             }
-            Ok((stream, client)) => match connections.places.enter(household(client.ip().to_canonical())) {
+            Ok((stream, client)) => match connections.places.try_acquire(client_prefix(client.ip().to_canonical())) {
                 Some(place) => {
                     let responder = Rc::clone(&responder);
                     let stop = stop.clone();

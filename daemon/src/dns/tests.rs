@@ -43,7 +43,7 @@ impl Server {
     fn new(registrations: impl IntoIterator<Item = Value>) -> Server {
         let dir = tempfile::tempdir().unwrap();
         let server = Server {
-            scratch: Scratch::make(dir.path()).unwrap(),
+            scratch: Scratch::create(dir.path()).unwrap(),
             _dir: dir,
             index: Cell::new(0),
             zone: Zone::new(&["consul".to_owned()], "dc1").unwrap(),
@@ -109,7 +109,7 @@ impl Server {
                 .map(|[id, status, service_id]| Check {
                     id,
                     name: id,
-                    status: CheckStatus::of_word(status).unwrap(),
+                    status: CheckStatus::from_word(status).unwrap(),
                     service_id,
                     ..Check::default()
                 })

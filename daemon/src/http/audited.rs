@@ -101,7 +101,7 @@ pub(crate) async fn deleting<T, E: Display>(
     }
     // Writes of keys are answered before the state is committed.
     let watches = context.cluster.consensus.watches();
-    watches.applied_what_was_answered().await;
+    watches.until_acked_applied().await;
     // Counted before, because a follower applies the deletion only after its client has the response.
     let found = keys_under(context, prefixes).unwrap_or(0);
     if found == 0 {
@@ -112,7 +112,7 @@ pub(crate) async fn deleting<T, E: Display>(
     let before = keys();
     let mut attempt = Attempt::begin(context, request, event::KV_DELETE, describe(prefixes, None));
     let proposed = proposed.await;
-    watches.applied_what_was_answered().await;
+    watches.until_acked_applied().await;
     let difference = before.saturating_sub(keys());
     let gone = if proposed.as_ref().is_ok_and(is_done) { found.max(difference) } else { difference };
     attempt.was(describe(prefixes, Some(gone)));

@@ -68,7 +68,7 @@ impl Change {
             ("check", "fail") => report(CheckStatus::Critical),
             ("check", "update") => {
                 let Report { status, output } = object::read(body)?;
-                let known = CheckStatus::of_word(&status);
+                let known = CheckStatus::from_word(&status);
                 let status = known.ok_or_else(|| ApiError::bad_request(format!("Invalid check status: '{status}'")))?;
                 Change::Report { check_id: id.to_owned(), status, output }
             }

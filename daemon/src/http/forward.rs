@@ -213,7 +213,7 @@ fn is_followed_family(route: &Route) -> bool {
 /// Returns the consistency that a client asks for, if the data of this host has this age.
 fn consistency(agent: &AgentNode, request: &ApiRequest<'_>, options: ReadOptions, age: Duration) -> Consistency {
     let default = if request.query.has("cached") { Consistency::Stale } else { agent.host.config.default_consistency };
-    options.consistency(default, || Contact::aged(false, age))
+    options.consistency(default, || Contact::with_age(false, age))
 }
 
 /// Sends a read for several clients. A long response is not shared.

@@ -17,10 +17,10 @@ use crate::upstream;
 use bytes::Bytes;
 use hyper::header::HeaderValue;
 use hyper::{Method, Response, StatusCode};
-use konsul_api::acl::{Administration, AgentRights, ModeAnswer};
+use konsul_api::acl::{Administration, AgentPermissions, ModeResponse};
 use konsul_api::agent::{AgentMember, AgentSelf};
-use konsul_api::cluster::{ErrorAnswer, MembershipRequest};
-use konsul_api::headers::{MISSING, TOKEN};
+use konsul_api::cluster::{ErrorResponse, MembershipRequest};
+use konsul_api::headers::{MISSING_PERMISSION, TOKEN};
 use konsul_state::{HostRows, Level, NAME_BYTES_MAX, Resource};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
@@ -64,7 +64,7 @@ impl AgentNode {
 
     async fn administration(&self, request: &ApiRequest<'_>) -> Result<Administration, ApiError> {
         let response = self.ask(request, Method::GET, "/v1/acl/mode", Bytes::new()).await?;
-        Ok(parsed::<ModeAnswer>(&succeeded(response)?)?.administration)
+        Ok(parsed::<ModeResponse>(&succeeded(response)?)?.administration)
     }
 
     /// Returns what the client may do. `age_max`: how old the response of a server may be.
@@ -101,7 +101,7 @@ impl AgentNode {
     }
 
     /// Returns the permissions of the token in the request. While no server answers, the last known ones count.
-    async fn rights_of(&self, request: &ApiRequest<'_>, age_max: Duration) -> Result<Arc<AgentRights>, ApiError> {
+    async fn rights_of(&self, request: &ApiRequest<'_>, age_max: Duration) -> Result<Arc<AgentPermissions>, ApiError> {
         let who = rights::who(request.client, &request.query, request.headers);
         // Read before the request is sent, because clients may lose permissions in the meantime.
         let revoked = self.upstream.revoked();
@@ -115,7 +115,7 @@ impl AgentNode {
         let answer = self.ask(request, Method::GET, "/v1/internal/agent/rights", Bytes::new()).await;
         match answer {
             Ok(answer) if answer.status() == StatusCode::OK => {
-                let rights = Arc::new(parsed::<AgentRights>(&answer)?);
+                let rights = Arc::new(parsed::<AgentPermissions>(&answer)?);
                 self.rights.keep(who, Arc::clone(&rights), revoked);
                 Ok(rights)
             }
@@ -248,14 +248,15 @@ fn succeeded(answer: Response<Bytes>) -> Result<Response<Bytes>, ApiError> {
         return Ok(answer);
     }
     // Routes about the cluster return errors as JSON, and all others as text.
-    let text = match parsed::<ErrorAnswer>(&answer) {
-        Ok(ErrorAnswer { error }) => error,
+    let text = match parsed::<ErrorResponse>(&answer) {
+        Ok(ErrorResponse { error }) => error,
         Err(_) => String::from_utf8_lossy(answer.body()).into_owned(),
     };
     Err(match answer.status() {
         StatusCode::NOT_FOUND => ApiError::absent(text),
         StatusCode::FORBIDDEN => {
-            let missing = answer.headers().get(MISSING).and_then(|right| right.to_str().ok()).map(str::to_owned);
+            let missing =
+                answer.headers().get(MISSING_PERMISSION).and_then(|right| right.to_str().ok()).map(str::to_owned);
             ApiError::DeniedByServer { text, missing }
         }
         StatusCode::CONFLICT => ApiError::conflict(text),

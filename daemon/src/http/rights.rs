@@ -15,7 +15,8 @@ use crate::raft::{Committed, Consensus, Consistency, ProposeError};
 use crate::storage::AclEnforcement;
 use hyper::header::{AUTHORIZATION, HeaderMap};
 use konsul_state::{
-    ANONYMOUS, Author, By, Index, Keep, Level, Proposal, Resource, RightsChecked, StateError, VERSION_OF_AGENTS, View,
+    ANONYMOUS, AclChecked, Attribution, Author, Index, KeepHistory, Level, Proposal, Resource, StateError,
+    VERSION_OF_AGENTS, View,
 };
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
@@ -213,7 +214,7 @@ impl Context {
         guard: &Guard,
         (resource, name): (Resource, &str),
     ) -> Result<(), ApiError> {
-        if request.client.agent().is_none() && !self.cluster.consensus.state().view()?.acl_is_hosts_only()? {
+        if request.client.agent().is_none() && !self.cluster.consensus.state().view()?.is_local_admin_only()? {
             return Ok(());
         }
         if guard.is_open() {
@@ -264,7 +265,7 @@ impl Context {
             Client::Agent(host) => Origin::Host(Arc::clone(&host.name)),
             Client::Remote(_) | Client::Encrypted(..) => Origin::Host(request.node_name.into()),
         };
-        Changes { consensus, access, asker: request.asker, is_bound: false, origin, keep: Keep::Usual }
+        Changes { consensus, access, asker: request.asker, is_bound: false, origin, keep: KeepHistory::Usual }
     }
 }
 
@@ -289,7 +290,7 @@ pub(crate) struct Changes {
     is_bound: bool,
     origin: Origin,
     /// Whether the history keeps the old values of keys.
-    keep: Keep,
+    keep: KeepHistory,
 }
 
 /// What is known of a client without a token.
@@ -311,15 +312,15 @@ struct Judged {
 
 impl Changes {
     /// Sets whether the history keeps the old values of keys.
-    pub(crate) fn keeping(self, keep: Keep) -> Changes {
+    pub(crate) fn keeping(self, keep: KeepHistory) -> Changes {
         Changes { keep, ..self }
     }
 
     /// Describes the client for the history of keys; `None`: the cluster version has no history.
-    fn by(&self, accessor: Option<[u8; 16]>) -> Option<By<'_>> {
+    fn by(&self, accessor: Option<[u8; 16]>) -> Option<Attribution<'_>> {
         let version = self.consensus.state().cluster_clock().cluster_version();
         // A command that needs the history names its author in any case, and is then refused because of the version.
-        if version < VERSION_OF_AGENTS && self.keep != Keep::Required {
+        if version < VERSION_OF_AGENTS && self.keep != KeepHistory::Required {
             return None;
         }
         let author = match (accessor.filter(|accessor| ![ANONYMOUS, [0; 16]].contains(accessor)), &self.origin) {
@@ -328,8 +329,8 @@ impl Changes {
             (None, Origin::Host(name)) => Author::Node(name),
         };
         // Deletions must free space when it is short.
-        let is_short = self.keep == Keep::Usual && !self.consensus.member_disks().has_room_for_history();
-        Some(By { author, keep: if is_short { Keep::Nothing } else { self.keep } })
+        let is_short = self.keep == KeepHistory::Usual && !self.consensus.member_disks().has_history_space();
+        Some(Attribution { author, keep: if is_short { KeepHistory::Nothing } else { self.keep } })
     }
 
     /// For changes of permissions: a change that is based on older data must not restore something that was deleted since.
@@ -358,11 +359,13 @@ impl Changes {
         may_share: bool,
         allows: impl Fn(&Guard, &View) -> Result<(), E>,
     ) -> Result<Committed<P::Outcome>, E> {
-        let mut judged = match self.consensus.state().guarding() {
-            AclEnforcement::Impossible if !self.is_bound && self.keep != Keep::Required => {
+        let mut judged = match self.consensus.state().acl_enforcement() {
+            AclEnforcement::Impossible if !self.is_bound && self.keep != KeepHistory::Required => {
                 return Ok(self.write(proposal, may_share).await?);
             }
-            AclEnforcement::Off { known } if !self.is_bound => Ok(Judged { known, accessor: None }),
+            AclEnforcement::Off { known: known_revocation } if !self.is_bound => {
+                Ok(Judged { known: known_revocation, accessor: None })
+            }
             _ => self.judge(&self.consensus.state().view().map_err(ApiError::from)?, &allows),
         };
         for _ in 0..TRIES_MAX {
@@ -371,8 +374,8 @@ impl Changes {
                 let permit = self.consensus.permit(Consistency::Leader).await.map_err(ApiError::from)?;
                 judged = self.judge(&self.consensus.view(&permit).map_err(ApiError::from)?, &allows);
             }
-            let Judged { known, accessor } = judged?;
-            let checked = RightsChecked { known, by: self.by(accessor), proposal };
+            let Judged { known: known_revocation, accessor } = judged?;
+            let checked = AclChecked { known_revocation, by: self.by(accessor), proposal };
             let Committed { index, outcome } = self.write(&checked, may_share).await?;
             if let Some(outcome) = outcome {
                 return Ok(Committed { index, outcome });
@@ -395,7 +398,7 @@ impl Changes {
         if self.is_bound || !guard.is_open() {
             allows(&guard, view)?;
         }
-        let known = view.rights_taken().map_err(ApiError::from)?;
+        let known = view.revocation_index().map_err(ApiError::from)?;
         Ok(Judged { known, accessor: guard.accessor() })
     }
 

@@ -184,7 +184,7 @@ pub(super) async fn ask(
     peer: &Peer,
     request: &MemberRequest,
 ) -> Result<MemberAnswer, IssuerError> {
-    let answer = consensus.ask_member(peer, &request.encode(), ASK_TIMEOUT).await?;
+    let answer = consensus.call_member(peer, &request.encode(), ASK_TIMEOUT).await?;
     MemberAnswer::decode(&answer).map_err(|error| IssuerError::Refused(error.to_string()))
 }
 

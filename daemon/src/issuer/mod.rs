@@ -33,7 +33,7 @@ use crate::cluster::attempts::Attempts;
 use crate::cluster::audit::Audit;
 use crate::cluster::identity::{Authority, AuthorityError, SecretSealer};
 use crate::metrics::IssuerMetrics;
-use crate::raft::{AskError, Consensus, ProposeError, ReadError};
+use crate::raft::{Consensus, MemberCallError, ProposeError, ReadError};
 use konsul_state::StateError;
 use signer::Signer;
 use std::net::IpAddr;
@@ -63,7 +63,7 @@ pub enum IssuerError {
     #[error("no leader is known; try again")]
     NoLeader,
     #[error(transparent)]
-    Ask(#[from] AskError),
+    Ask(#[from] MemberCallError),
     #[error("the leader refused: {0}")]
     Refused(String),
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 impl Issuer {
     async fn serve(&self, from: &RequestingMember, request: MemberRequest) -> MemberAnswer {
         let failed = |why: &str| MemberAnswer::Failed { why: why.to_owned() };
-        if !from.vouched {
+        if !from.is_id_certified {
             return failed(
                 "the node's certificate does not contain its node id, so it was not issued by the cluster's own \
                  CA",
@@ -37,7 +37,7 @@ impl Issuer {
 }
 
 impl MemberService for Issuer {
-    async fn answer(&self, from: RequestingMember, request: Bytes) -> Bytes {
+    async fn respond(&self, from: RequestingMember, request: Bytes) -> Bytes {
         let answer = match MemberRequest::decode(&request) {
             Ok(request) => self.serve(&from, request).await,
             Err(error) => MemberAnswer::Failed { why: error.to_string() },

@@ -36,7 +36,7 @@ impl Duty {
         let mut due = every.map(|every| began + every.min(FIRST));
         let mut not_before = began;
         loop {
-            let asked = self.deps.consensus.comparison().look_at_states().await && Instant::now() >= not_before;
+            let asked = self.deps.consensus.comparison().poll_members().await && Instant::now() >= not_before;
             if asked || due.is_some_and(|due| Instant::now() >= due) {
                 self.compare().await;
                 due = every.map(|every| Instant::now() + every);

@@ -4,7 +4,7 @@ use super::LeaderDeps;
 use crate::raft::Consistency;
 use crate::telemetry::chain;
 use konsul_api::time::millis;
-use konsul_state::{AclWrite, ForgetAudit, StateError, VERSION_OF_SESSIONS, View};
+use konsul_state::{AclWrite, PruneAudit, StateError, VERSION_OF_SESSIONS, View};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -42,7 +42,7 @@ async fn round(deps: &LeaderDeps) -> Result<(), String> {
         is_due = deps.consensus.propose(&AclWrite::DeleteExpired(now_ms)).await.map_err(|error| chain(&error))?.outcome;
     }
     if due.audit {
-        deps.consensus.propose(&ForgetAudit { before_ms: forget_ms }).await.map_err(|error| chain(&error))?;
+        deps.consensus.propose(&PruneAudit { before_ms: forget_ms }).await.map_err(|error| chain(&error))?;
     }
     Ok(())
 }

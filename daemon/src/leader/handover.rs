@@ -16,7 +16,7 @@ pub(super) async fn run(consensus: Consensus, stop: CancellationToken) {
     while stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
         pause = LOOK;
         // This leader works, or no other one is better.
-        let Some((fault, moved)) = consensus.membership().give_way().await else { continue };
+        let Some((fault, moved)) = consensus.membership().step_down_if_faulty().await else { continue };
         let (fault, better) = match fault {
             LeaderFault::DiskFull => ("the disk is full", "free space"),
             LeaderFault::DiskStalled => ("the disk is stalled", "a faster disk"),

@@ -191,7 +191,7 @@ mod tests {
     impl Cluster {
         fn new(version: u32) -> Cluster {
             let dir = tempfile::tempdir().unwrap();
-            let scratch = Scratch::make(dir.path()).unwrap();
+            let scratch = Scratch::create(dir.path()).unwrap();
             let mut cluster = Cluster { scratch, index: 0, critical: Critical::default(), _dir: dir };
             cluster.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version }));
             cluster

@@ -59,7 +59,7 @@ async fn go_on(deps: &LeaderDeps, term: u64) {
         let late = began.elapsed().saturating_sub(pause);
         if late > LATE {
             tracing::warn!(?late, "this process was paused; sessions expire later by this time");
-            times.stood_still(late);
+            times.exclude_pause(late);
         }
     }
 }

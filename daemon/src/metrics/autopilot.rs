@@ -46,7 +46,7 @@ impl AutopilotMetrics {
         self.healthy.set(u64::from(!servers.is_empty() && servers.values().all(|healthy| *healthy)));
         self.failure_tolerance.set(failure_tolerance);
         self.intended_tolerance.set(intended_tolerance);
-        self.server_healthy.show(&servers.iter().map(|(peer, healthy)| (*peer, u64::from(*healthy))).collect());
+        self.server_healthy.set_all(&servers.iter().map(|(peer, healthy)| (*peer, u64::from(*healthy))).collect());
     }
 
     /// This node leads no more, and knows nothing.

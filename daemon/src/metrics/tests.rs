@@ -145,7 +145,7 @@ fn busy() -> String {
         metrics.http.requests.get_or_create(&Request { endpoint: "/v1/kv/{key}", method: "GET", code }).inc();
     }
     metrics.http.seconds.get_or_create(&Endpoint { endpoint: "/v1/kv/{key}", method: "GET" }).observe(0.001);
-    metrics.raft.show_peers(&(1..=5).map(progress).collect::<Vec<_>>());
+    metrics.raft.set_peers(&(1..=5).map(progress).collect::<Vec<_>>());
     metrics.autopilot.show(2, 2, &(1..=5).map(|peer| (peer, true)).collect());
     for peer in 1..=5 {
         metrics.peer.rtt_seconds.get_or_create(&PeerLabel { peer }).observe(0.001);
@@ -292,9 +292,9 @@ fn a_leader_shows_its_members_only_and_a_former_one_none() {
         let lags = series(text).filter(|line| line.starts_with("konsul_raft_replication_lag{"));
         lags.map(|line| line.split_once("peer=\"").unwrap().1[..1].to_owned()).collect::<BTreeSet<_>>()
     };
-    metrics.raft.show_peers(&[progress(1), progress(2), progress(3)]);
+    metrics.raft.set_peers(&[progress(1), progress(2), progress(3)]);
     assert_eq!(peers(&metrics.encode()), BTreeSet::from(["1", "2", "3"].map(str::to_owned)));
-    metrics.raft.show_peers(&[progress(1), progress(4), PeerProgress { lag: None, ..progress(2) }]);
+    metrics.raft.set_peers(&[progress(1), progress(4), PeerProgress { lag: None, ..progress(2) }]);
     assert_eq!(peers(&metrics.encode()), BTreeSet::from(["1", "4"].map(str::to_owned)));
     metrics.raft.clear_peers();
     assert!(peers(&metrics.encode()).is_empty());

@@ -25,11 +25,11 @@ use crate::http::{self, AgentParts, Listeners, LiveLimits, PendingChanges};
 use crate::metrics::Metrics;
 use crate::shutdown::Hangups;
 use crate::storage;
-use crate::systemd::{Description, Latch, Supervisor};
+use crate::systemd::{Description, ReadyCondition, Supervisor};
 use crate::telemetry::{chain, events};
 use crate::tls::{AgentTls, warn_if_exposed};
 use crate::upstream::{Reach, Upstream};
-use konsul_api::catalog::VERSION;
+use konsul_api::catalog::VERSION_META_KEY;
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -93,7 +93,7 @@ impl AgentHost {
     pub async fn find(config: &Config) -> Result<Option<AgentHost>, NodeError> {
         let data_dir = &config.storage.data_dir;
         let lock = || {
-            let lock = storage::without_storage(&config.storage());
+            let lock = storage::discard_unused_storage(&config.storage());
             lock.map_err(|source| NodeError::Storage { data_dir: data_dir.clone(), source })
         };
         let identity = AgentIdentity::load(data_dir);
@@ -131,14 +131,14 @@ impl AgentHost {
         // The service manager may listen on the port for other nodes, which this host does not serve.
         config.peer.listen = None;
         // `konsulctl nodes` shows the version.
-        config.agent.host_meta.push((VERSION.to_owned(), env!("CARGO_PKG_VERSION").to_owned()));
+        config.agent.host_meta.push((VERSION_META_KEY.to_owned(), env!("CARGO_PKG_VERSION").to_owned()));
         let mut passed = listen::passed()?;
         passed.close(listen::RPC);
         let started = Supervisor::start(["listening", "connected to a server"]);
         let (supervisor, [listening, connected]) = started.map_err(|source| NodeError::Supervisor { source })?;
         data_dir::warn_if_of_another_user(&config.storage.data_dir);
         let ports = Ports::open(&config, passed)?;
-        listening.met();
+        listening.mark_met();
         let (clock, metrics) = (Clock::start(), Metrics::of_agent(&config.node.name, &config.http.datacenter));
         let is_first_use = std::mem::take(&mut identity.is_unused);
         if is_first_use {
@@ -161,7 +161,7 @@ impl Joined {
     fn serve(
         self,
         ports: Ports,
-        connected: Latch,
+        connected: ReadyCondition,
         http_runtime: &Handle,
         hangups: Hangups,
     ) -> Result<RunningAgent, NodeError> {
@@ -283,9 +283,9 @@ fn with_certificate<L>(config: &Config, listeners: Vec<L>) -> Vec<L> {
 
 /// Reports this host as ready as soon as a server has answered it. If none answers, the service manager does not wait any longer, so that an
 /// upgrade of the package succeeds during an outage, too.
-async fn report_ready(catalog: Arc<RemoteCatalog>, connected: Latch) {
+async fn report_ready(catalog: Arc<RemoteCatalog>, connected: ReadyCondition) {
     let has_server = timeout(START_MAX, catalog.received()).await.is_ok();
-    connected.met();
+    connected.mark_met();
     if has_server {
         tracing::info!(message_id = events::NODE_READY, "ready: a server answers this host");
     } else {

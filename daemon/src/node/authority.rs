@@ -47,7 +47,7 @@ pub(super) async fn founded(
     stop: &CancellationToken,
 ) {
     // A cluster of one has no CA yet.
-    if !consensus.identity().former || authority.tls().own().is_none() {
+    if !consensus.identity().is_founder || authority.tls().own_cert().is_none() {
         return;
     }
     while !stop.is_cancelled() {
@@ -77,7 +77,8 @@ pub(super) async fn join_setup(
     stop: &CancellationToken,
 ) -> Result<Option<JoinSetup>, NodeError> {
     // With a certificate but without a port for other nodes, the node has created its CA only for tenants.
-    let lacks = |authority: &&Authority| authority.tls().own().is_none() || matches!(port, PeerPort::Closed { .. });
+    let lacks =
+        |authority: &&Authority| authority.tls().own_cert().is_none() || matches!(port, PeerPort::Closed { .. });
     let Some(authority) = authority.filter(lacks) else { return Ok(None) };
     let parts = JoinSetupParts {
         authority: authority.clone(),

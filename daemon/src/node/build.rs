@@ -33,7 +33,7 @@ pub(super) fn raft(config: &Config) -> RaftConfig {
         heartbeat: raft.timing.heartbeat,
         election_min: raft.timing.election_min,
         election_max: raft.timing.election_max,
-        hold: raft.hold,
+        leader_wait: raft.hold,
         propose_timeout: raft.propose_timeout,
         inflight_bytes_max: size(raft.inflight_bytes_max),
         // One command and its envelope must fit into one frame between nodes.
@@ -42,7 +42,7 @@ pub(super) fn raft(config: &Config) -> RaftConfig {
         snapshot_entries: raft.snapshot_entries,
         keep_entries: raft.keep_entries,
         keep_bytes: config.storage.log_keep_bytes,
-        hints: config.cluster.peers.iter().map(|peer| (peer.name.clone(), peer.rpc.clone())).collect(),
+        address_hints: config.cluster.peers.iter().map(|peer| (peer.name.clone(), peer.rpc.clone())).collect(),
     }
 }
 
@@ -66,7 +66,7 @@ fn entered_transport(config: &Config, is_member: bool) -> Result<Transport, Tran
     Ok(Transport::Tls(match material {
         Some(material) => Tls::of(&material, min_version)?,
         // A cluster of one may have no certificates: see `node::authority`.
-        None => Tls::newcomer(min_version)?,
+        None => Tls::without_certificate(min_version)?,
     }))
 }
 

@@ -37,7 +37,7 @@ impl TraceCollector {
     /// Reads the CAs for the collector's certificate. Sends no request yet.
     pub fn new(config: &TraceConfig) -> Result<TraceCollector, TraceCollectorError> {
         let trust = match &config.ca_file {
-            Some(path) => ServerTrust::These(authorities(path)?),
+            Some(path) => ServerTrust::Cas(authorities(path)?),
             None => ServerTrust::System,
         };
         let needs_roots = trust == ServerTrust::System && config.endpoint.starts_with("https:");

@@ -108,7 +108,7 @@ impl Node {
                     if me.may_found { "run `konsulctl cluster init` on this host to form one, or " } else { "run " };
                 tracing::info!("this node is not in a cluster yet: {init}`konsulctl cluster join -` to join one");
                 // Only an operator can continue from here, and may need the start to be complete: systemd must regard the node as ready.
-                self.supervisor.ready_for_people();
+                self.supervisor.ready_for_operator();
                 wishes.next().await
             }
         };
@@ -140,7 +140,7 @@ impl Node {
         match timeout(patience, &mut joined).await {
             Ok(joined) => joined,
             Err(_elapsed) => {
-                self.supervisor.ready_for_people();
+                self.supervisor.ready_for_operator();
                 joined.await
             }
         }

@@ -12,7 +12,7 @@ use crate::cluster::refusals::{self, Recorded};
 use crate::cluster::token::Token;
 use crate::cluster::{FoundingPromise, JoinAnswer, JoinRequest};
 use crate::issuer::{Issuer, MARK};
-use crate::peer::{AgentConnection, Disks, Known, LeaderStanding, LocalIdentity, PeerHandler, PeerIdentity};
+use crate::peer::{AgentConnection, DiskStates, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity, QuorumStatus};
 use crate::raft::{Consensus, MemberService, RequestingMember};
 use crate::raft_types::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
@@ -40,9 +40,9 @@ pub(super) struct Services {
 }
 
 impl MemberService for Services {
-    async fn answer(&self, from: RequestingMember, request: Bytes) -> Bytes {
+    async fn respond(&self, from: RequestingMember, request: Bytes) -> Bytes {
         match request.first() {
-            Some(&MARK) => self.issuer.answer(from, request).await,
+            Some(&MARK) => self.issuer.respond(from, request).await,
             Some(&liveness::MARK) => self.agents.answer(&request),
             Some(&datacenter::MARK) => datacenter::answer(&self.datacenter),
             Some(&catalog_address::MARK) => self.address.wanted().await.encode(),
@@ -53,7 +53,7 @@ impl MemberService for Services {
                 refusals::answer(&request, &own, || self.refusals.clear(self.clock.wall().as_millis()))
             }
             Some(_) | None => match &self.authority {
-                Some(authority) => authority.answer(from, request).await,
+                Some(authority) => authority.respond(from, request).await,
                 // The sender rejects an empty answer.
                 None => Bytes::new(),
             },
@@ -150,19 +150,19 @@ impl PeerHandler for Handler {
         LocalIdentity::clone(&self.local.load())
     }
 
-    fn disks(&self) -> Option<&Disks> {
+    fn disks(&self) -> Option<&DiskStates> {
         self.consensus.get().map(Consensus::disks)
     }
 
-    fn known(&self, node_id: u64) -> Known {
-        let Some(consensus) = self.consensus.get() else { return Known::Stranger };
-        match (consensus.member(node_id), consensus.membership().is_gone(node_id)) {
-            (Some(member), _) => Known::Member { name: member.info.name },
-            (None, Ok(true)) => Known::Retired,
-            (None, Ok(false)) => Known::Stranger,
+    fn id_status(&self, node_id: u64) -> NodeIdStatus {
+        let Some(consensus) = self.consensus.get() else { return NodeIdStatus::Unknown };
+        match (consensus.member(node_id), consensus.membership().is_removed(node_id)) {
+            (Some(member), _) => NodeIdStatus::Member { name: member.info.name },
+            (None, Ok(true)) => NodeIdStatus::Retired,
+            (None, Ok(false)) => NodeIdStatus::Unknown,
             (None, Err(error)) => {
                 tracing::warn!(%error, "cannot read whether a node was removed");
-                Known::Stranger
+                NodeIdStatus::Unknown
             }
         }
     }
@@ -170,7 +170,7 @@ impl PeerHandler for Handler {
     async fn append(
         &self,
         request: AppendEntriesRequest,
-        leader: LeaderStanding,
+        leader: QuorumStatus,
     ) -> Result<AppendEntriesResponse, String> {
         self.member()?.server().append(request, leader).await
     }
@@ -200,8 +200,8 @@ impl PeerHandler for Handler {
             tracing::debug!(peer = from.node_id, "a member sent a request before this node was a member");
             return Bytes::new();
         };
-        let asker = RequestingMember { node_id: from.node_id, name: from.name, vouched: from.vouched };
-        consensus.server().answer(asker, request, self.services.get()).await
+        let asker = RequestingMember { node_id: from.node_id, name: from.name, is_id_certified: from.is_id_certified };
+        consensus.server().respond(asker, request, self.services.get()).await
     }
 
     async fn join(&self, from: PeerIdentity, request: Bytes) -> Bytes {
@@ -221,14 +221,14 @@ impl PeerHandler for Handler {
         self.http_runtime.clone()
     }
 
-    fn agent(&self, connection: AgentConnection) {
+    fn serve_agent(&self, connection: AgentConnection) {
         // Closing the connection makes its host use another server.
         if let Err(error) = self.agents.try_send(connection) {
             tracing::debug!(%error, "agent connection closed");
         }
     }
 
-    fn turned_away(&self, from: SocketAddr, why: &str) {
+    fn on_rejected(&self, from: SocketAddr, why: &str) {
         // Before this node is a member there is no audit, and no cluster to join.
         if let Some(enroller) = self.enroller.get() {
             enroller.turned_away(canonical(from), why);

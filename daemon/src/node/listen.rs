@@ -4,7 +4,7 @@ use super::NodeError;
 use crate::config::{Config, is_ipv6_only};
 use crate::dns::{self, DnsConfig};
 use crate::http::{self, AdminSocketError, Listeners, Listening};
-use crate::systemd::{Passed, SocketsError, is_enabled, open_port};
+use crate::systemd::{PassedSockets, SocketsError, is_enabled, open_port};
 use crate::telemetry::chain;
 use rustix::fs::{Access, access};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind as bind_socket, socket_with, sockopt};
@@ -57,14 +57,14 @@ impl Drop for OwnFile {
 }
 
 /// Takes the sockets that were passed to this process. Unknown names are an error.
-pub(super) fn passed() -> Result<Passed, SocketsError> {
-    let passed = Passed::take()?;
-    passed.know(&[HTTP, HTTPS, RPC, DNS, ADMIN, STATE])?;
+pub(super) fn passed() -> Result<PassedSockets, SocketsError> {
+    let passed = PassedSockets::take()?;
+    passed.check_names(&[HTTP, HTTPS, RPC, DNS, ADMIN, STATE])?;
     Ok(passed)
 }
 
 impl Ports {
-    pub(super) fn open(config: &Config, mut passed: Passed) -> Result<Ports, NodeError> {
+    pub(super) fn open(config: &Config, mut passed: PassedSockets) -> Result<Ports, NodeError> {
         let mut list = Vec::new();
         let rpc = passed.tcp(RPC)?;
         let (rpc, unserved_rpc) = match config.peer.listen {
@@ -165,7 +165,11 @@ fn take(
 }
 
 /// Returns a UDP and a TCP socket for each address: those that were passed, or new ones.
-fn dns_sockets(config: &DnsConfig, passed: &mut Passed, list: &mut Vec<Listening>) -> Result<dns::Sockets, NodeError> {
+fn dns_sockets(
+    config: &DnsConfig,
+    passed: &mut PassedSockets,
+    list: &mut Vec<Listening>,
+) -> Result<dns::Sockets, NodeError> {
     if config.listen.is_empty() {
         if passed.close(DNS) > 0 {
             tracing::warn!("a socket for DNS was passed, but dns.listen is empty: stop konsul-dns.socket");

@@ -1,7 +1,7 @@
 //! Asks a node for its epoch and the end of its log. The handshake between members has both.
 
 use crate::peer::{CallError, ConnectError, HandshakeError, NotSentReason, Pool, RefusedCode};
-use crate::raft::reach_at;
+use crate::raft::probe_member;
 use konsul_api::error::innermost;
 use konsul_api::recover::{LogPosition, MemberReply};
 use rustls::{AlertDescription, CertificateError};
@@ -14,7 +14,7 @@ const ANSWER: Duration = Duration::from_secs(6);
 
 /// Returns the reply of the node at this address.
 pub(super) async fn ask(pool: &Pool, address: &str) -> MemberReply {
-    let disk = match reach_at(pool, address, ANSWER).await {
+    let disk = match probe_member(pool, address, ANSWER).await {
         Ok(peer) => peer.greeting.disk,
         Err(error) => return reply_in(&error),
     };
@@ -49,8 +49,8 @@ fn reply_in(error: &CallError) -> MemberReply {
         ConnectError::Handshake { .. }
         | ConnectError::HandshakeTimedOut { .. }
         | ConnectError::Tls { .. }
-        | ConnectError::PutBack { .. }
-        | ConnectError::Yourself { .. }
+        | ConnectError::DiskRolledBack { .. }
+        | ConnectError::SelfConnect { .. }
         | ConnectError::NotMember
         | ConnectError::Stopping => MemberReply::Silent(why),
     }

@@ -44,7 +44,7 @@ use crate::metrics::Metrics;
 use crate::peer::{Pool, Transport};
 use crate::raft::{Consensus, StartError, begin_drain};
 use crate::storage::{self, Identity, OpenError, Space, SpaceConfig, Storage, StorageConfig};
-use crate::systemd::{Passed, SocketsError, Supervisor};
+use crate::systemd::{PassedSockets, SocketsError, Supervisor};
 use crate::telemetry::{chain, events};
 use crate::text_file;
 use crate::tls::{ClientTls, Tls, TlsError, warn_if_exposed};
@@ -75,7 +75,7 @@ pub struct Node {
     storage: Storage,
     space: Arc<Space>,
     transport: Transport,
-    passed: Passed,
+    passed: PassedSockets,
     supervisor: Supervisor,
     /// Taken when the node starts.
     conditions: Option<Conditions>,
@@ -251,8 +251,8 @@ impl Node {
         };
         let storage = open_storage(&config, &wanted, &metrics, stop).await?;
         data_dir::warn_if_of_another_user(&wanted.data_dir);
-        if let Some(dir) = storage.unwitnessed() {
-            supervisor.keep(listen::STATE, dir.map_err(|source| NodeError::Witness { source })?);
+        if let Some(dir) = storage.dir_to_hold() {
+            supervisor.store_fd(listen::STATE, dir.map_err(|source| NodeError::Witness { source })?);
         }
         if let Some(identity) = &storage.identity
             && identity.name != config.node.name
@@ -329,7 +329,7 @@ impl Running {
         };
         tokio::select! {
             () = stop.cancelled() => End::Requested,
-            reason = self.consensus.failure() => match self.consensus.state().newer() {
+            reason = self.consensus.failure() => match self.consensus.state().version_error() {
                 Some(reason) => {
                     let message_id = events::NEWER_NEEDED;
                     tracing::error!(message_id, %reason, "this binary is too old for its cluster and stops; install \
@@ -351,7 +351,7 @@ impl Running {
     /// it could serve again while it cannot reach the recovered cluster.
     fn departed(&self, reason: &str) -> End {
         if self.consensus.is_left_behind() {
-            if let Err(error) = storage::leave_behind(&self.rejoin.data_dir, reason) {
+            if let Err(error) = storage::mark_left_behind(&self.rejoin.data_dir, reason) {
                 tracing::error!(%error, "cannot record that the cluster continued without this node");
             }
             tracing::error!(%reason, "the cluster continued without this node, which stops; to join again, run `konsulctl \
@@ -446,9 +446,9 @@ fn of_member(config: Config, storage: &Storage) -> Result<Config, NodeError> {
 
 /// Returns the storage configuration, with the directory that the service manager has kept open since an earlier process of this
 /// node.
-fn wanted_storage(config: &Config, passed: &mut Passed) -> Result<StorageConfig, NodeError> {
-    let kept = passed.kept(listen::STATE)?;
-    Ok(StorageConfig { witnesses: kept.into_iter().map(Arc::new).collect(), ..config.storage() })
+fn wanted_storage(config: &Config, passed: &mut PassedSockets) -> Result<StorageConfig, NodeError> {
+    let kept = passed.stored_fds(listen::STATE)?;
+    Ok(StorageConfig { held_fds: kept.into_iter().map(Arc::new).collect(), ..config.storage() })
 }
 
 /// Opens the storage. If it is damaged beyond repair and a majority has the data, it is moved aside.
@@ -490,7 +490,7 @@ async fn open_storage(
 
 /// Completes a formation that was interrupted between the first log entry and the command that names the cluster.
 async fn complete_formation(consensus: &Consensus, stop: &CancellationToken) {
-    while consensus.identity().former && !consensus.membership().is_formed() && !stop.is_cancelled() {
+    while consensus.identity().is_founder && !consensus.membership().is_formed() && !stop.is_cancelled() {
         if let Err(error) = consensus.membership().write_formation().await {
             tracing::warn!(%error, "cannot record the formation of the cluster yet");
         }

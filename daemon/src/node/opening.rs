@@ -9,7 +9,7 @@ use crate::checks::{ChecksTask, HostChecks};
 use crate::cluster::entry_requests::{EntryHandle, EntryRequest};
 use crate::http::{Cluster, Joined};
 use crate::raft::Consensus;
-use crate::systemd::Latch;
+use crate::systemd::ReadyCondition;
 use std::pin::pin;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -40,7 +40,7 @@ pub(super) struct Opening {
     /// The request of the client that made this node join.
     pub(super) asked: Option<EntryRequest>,
     /// The latch that opens when the node has caught up with its leader.
-    pub(super) caught_up: Latch,
+    pub(super) caught_up: ReadyCondition,
 }
 
 /// The HTTP runtime.

@@ -6,7 +6,7 @@
 use crate::backup::{RestoreError, keep_for_lost_members, leap};
 use crate::cluster::audit::{event, origin};
 use crate::cluster::take_over::TakeOver;
-use crate::raft::{Consensus, Consistency, LeapError, ProposeError, ReadError, continue_beyond};
+use crate::raft::{Consensus, Consistency, IndexJumpError, ProposeError, ReadError, continue_beyond};
 use crate::telemetry::chain;
 use konsul_state::{AuditEvent, Index, StateError, WriteRecord};
 use std::path::Path;
@@ -26,7 +26,7 @@ enum MoveError {
     #[error(transparent)]
     Read(#[from] ReadError),
     #[error(transparent)]
-    Leap(#[from] LeapError),
+    Leap(#[from] IndexJumpError),
     #[error("keep the services of the lost members")]
     Services(#[from] RestoreError),
     #[error("record the recovery")]

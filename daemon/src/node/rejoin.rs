@@ -12,7 +12,7 @@ use crate::cluster::entry_requests::{EnterError, Entered, EntryKind, EntryReques
 use crate::cluster::identity::{Authority, AuthorityError, IdentityFiles};
 use crate::cluster::token::{self, NoRandomness, Purpose, Token, is_contact};
 use crate::durable::{self, DurableError};
-use crate::peer::Disks;
+use crate::peer::DiskStates;
 use crate::raft::{Consensus, Peer};
 use crate::storage::{self, StorageConfig};
 use crate::telemetry::{chain, events};
@@ -71,8 +71,8 @@ impl Rejoin {
     /// reason for the restart.
     pub(super) async fn until_due(&self) -> String {
         forget_token(&self.data_dir);
-        let how = self.consensus.until_put_back().await;
-        if let Err(error) = storage::note_put_back(&self.data_dir, &how) {
+        let how = self.consensus.until_disk_rollback().await;
+        if let Err(error) = storage::mark_disk_rollback(&self.data_dir, &how) {
             tracing::error!(
                 error = chain(&error),
                 "this node could not record that its disk was reset to an older state"
@@ -161,10 +161,10 @@ pub(super) fn creation<'a>(token: &Token, name: &'a str, stays_learner: bool, no
 }
 
 /// Reads the mark of an earlier process. With it, the node neither votes nor answers until it has joined again.
-pub(super) fn recall(data_dir: &Path, disks: &Disks) -> Result<(), NodeError> {
-    let noted =
-        storage::put_back(data_dir).map_err(|source| NodeError::Marker { data_dir: data_dir.to_owned(), source })?;
-    noted.into_iter().for_each(|how| disks.own_is_put_back(how));
+pub(super) fn recall(data_dir: &Path, disks: &DiskStates) -> Result<(), NodeError> {
+    let noted = storage::disk_rollback(data_dir)
+        .map_err(|source| NodeError::Marker { data_dir: data_dir.to_owned(), source })?;
+    noted.into_iter().for_each(|how| disks.record_own_rollback(how));
     Ok(())
 }
 

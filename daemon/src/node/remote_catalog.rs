@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 use hyper::header::HeaderMap;
 use hyper::http::uri::InvalidUri;
 use hyper::{Method, Response, StatusCode};
-use konsul_api::headers::{INDEX, KNOWN_LEADER, MISSING};
+use konsul_api::headers::{INDEX, KNOWN_LEADER, MISSING_PERMISSION};
 use konsul_api::text::{from_hex, hex};
 use konsul_api::time::millis;
 use konsul_state::{CatalogWrite, DecodeError, HostRows, Index, NotApplied, Proposal as _};
@@ -439,7 +439,8 @@ fn refused(answer: &Response<Bytes>, waited: Duration) -> CatalogError {
         (StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS, _) => no_leader(waited),
         _ if lacks_leader(answer) => no_leader(waited),
         (StatusCode::FORBIDDEN, text) => {
-            let missing = answer.headers().get(MISSING).and_then(|right| right.to_str().ok()).map(str::to_owned);
+            let missing =
+                answer.headers().get(MISSING_PERMISSION).and_then(|right| right.to_str().ok()).map(str::to_owned);
             CatalogError::Denied { text, missing }
         }
         (_, text) => CatalogError::Refused(NotApplied::Refused(text)),

@@ -33,7 +33,7 @@ use crate::peer::{self, Limits, Pool, Transport};
 use crate::raft::{Consensus, Parts};
 use crate::shutdown::Hangups;
 use crate::storage::Identity;
-use crate::systemd::{Latch, Supervisor};
+use crate::systemd::{ReadyCondition, Supervisor};
 use crate::telemetry;
 use konsul_api::epoch::recoveries;
 use konsul_state::AclWrite;
@@ -102,10 +102,10 @@ impl Node {
         hangups: Hangups,
     ) -> Result<Running, NodeError> {
         let conditions = self.conditions.take().expect("a node starts once");
-        conditions.storage_verified.met();
+        conditions.storage_verified.mark_met();
         let work = Work { tasks: TaskTracker::new(), stop: CancellationToken::new(), http: http_runtime.clone() };
         let mut open = self.open_ports(&work).await?;
-        conditions.listening.met();
+        conditions.listening.mark_met();
         supervise::feel_runtimes(
             &work.tasks,
             http_runtime,
@@ -121,7 +121,7 @@ impl Node {
             open.http.close().await;
         }
         let (identity, asked) = identified?;
-        conditions.member.met();
+        conditions.member.mark_met();
         // Boxed because this future is large, which keeps the future of `start` small.
         let member = Box::pin(self.begin_consensus(&mut open, identity, stop)).await?;
         let unblock = supervise::end_start_without_leader(member.consensus.clone(), member.supervisor.clone());
@@ -235,7 +235,7 @@ impl Node {
             return Ok((identity, asked));
         };
         // The next start must not look like a start that has failed.
-        self.supervisor.ready_for_people();
+        self.supervisor.ready_for_operator();
         enter::tell(asked, &identity);
         Err(NodeError::JoinedDatacenter { name })
     }
@@ -250,7 +250,7 @@ impl Node {
         let known = build::local(&config, Some(&identity));
         open.pool.become_member(known.clone());
         metrics.cluster.recovery_epoch.set(u64::from(recoveries(identity.epoch)));
-        let form = identity.former && storage.is_empty();
+        let form = identity.is_founder && storage.is_empty();
         let parts = Parts {
             config: build::raft(&config),
             storage,
@@ -265,7 +265,7 @@ impl Node {
         let starting = Consensus::start(parts, form);
         let consensus = stop.run_until_cancelled(starting).await.ok_or(NodeError::Stopped)??;
         sight.member(&consensus);
-        consensus.watched().into_iter().for_each(|watched| supervisor.watch(watched));
+        consensus.watched_threads().into_iter().for_each(|watched| supervisor.watch(watched));
         open.handler.begin(known, consensus.clone());
         if form || opening::has_state(&consensus) {
             // Sending fails if DNS is off.
@@ -293,7 +293,8 @@ impl Open {
         match by {
             Some(by) => by.has_admin_socket,
             None => {
-                self.token.as_deref().is_some_and(Token::is_hosts_only) && self.host.admin_sockets().next().is_some()
+                self.token.as_deref().is_some_and(Token::is_local_admin_only)
+                    && self.host.admin_sockets().next().is_some()
             }
         }
     }
@@ -356,7 +357,7 @@ impl Member {
         open: Open,
         files: Files,
         work: Work,
-        (asked, caught_up): (Option<EntryRequest>, Latch),
+        (asked, caught_up): (Option<EntryRequest>, ReadyCondition),
         stop: &CancellationToken,
     ) -> Result<Running, NodeError> {
         let Member { config, clock, metrics, transport, supervisor, consensus, audit, authority, issuer, liveness } =

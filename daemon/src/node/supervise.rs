@@ -4,7 +4,7 @@ use crate::cluster::entry_requests::EntryHandle;
 use crate::cluster::restart_permit;
 use crate::metrics::{Metrics, SecondsGauge, StorageMetrics, SupervisionMetrics};
 use crate::raft::{Consensus, Consistency};
-use crate::systemd::{Description, Latch, Supervisor, Verdict};
+use crate::systemd::{Description, ReadyCondition, Supervisor, Verdict};
 use crate::telemetry::{self, events};
 use std::collections::BTreeMap;
 use std::io;
@@ -30,10 +30,10 @@ const LAG_WINDOW: Duration = Duration::from_secs(10);
 
 /// The conditions for a ready node.
 pub(super) struct Conditions {
-    pub(super) storage_verified: Latch,
-    pub(super) listening: Latch,
-    pub(super) member: Latch,
-    pub(super) caught_up: Latch,
+    pub(super) storage_verified: ReadyCondition,
+    pub(super) listening: ReadyCondition,
+    pub(super) member: ReadyCondition,
+    pub(super) caught_up: ReadyCondition,
 }
 
 /// The sources for the description of the node, which are set during the start.
@@ -94,10 +94,10 @@ impl StatusSources {
     }
 
     fn describe(&self, storage: &StorageMetrics) -> Description {
-        let (read, expected) = storage.recovered();
+        let (read, expected) = storage.recovery_progress();
         let status = match (self.consensus.get(), self.lobby.get()) {
             _ if read < expected => format!("recovering: {} of {} MB", read >> 20, expected >> 20),
-            (Some(consensus), _) => consensus.status().in_words(),
+            (Some(consensus), _) => consensus.status().summary(),
             (None, Some(lobby)) => format!("not in a cluster yet: {}", lobby.doing().what),
             (None, None) => "starting".to_owned(),
         };
@@ -126,13 +126,13 @@ pub(super) async fn agree_with_leader(consensus: &Consensus, stop: &Cancellation
 }
 
 /// Waits until this node has caught up with its leader, and then reports it as ready.
-pub(super) async fn catch_up(consensus: Consensus, latch: Latch, stop: CancellationToken) {
+pub(super) async fn catch_up(consensus: Consensus, latch: ReadyCondition, stop: CancellationToken) {
     if !agree_with_leader(&consensus, &stop).await {
         return;
     }
     // Noted first, so that `/health/ready` succeeds when systemd learns that the node is ready.
-    consensus.note_caught_up();
-    latch.met();
+    consensus.set_caught_up();
+    latch.mark_met();
     tracing::info!(message_id = events::NODE_READY, "ready: this member has caught up with the leader");
     if let Some(Err(error)) = stop.run_until_cancelled(restart_permit::give_back(&consensus)).await {
         let error = telemetry::chain(&error);
@@ -152,7 +152,7 @@ pub(super) async fn end_start_without_leader(consensus: Consensus, supervisor: S
             tracing::warn!(
                 "this node cannot catch up with a leader; its start counts as complete, and it continues to wait"
             );
-            supervisor.ready_for_people();
+            supervisor.ready_for_operator();
         }
         tokio::time::sleep(LOOK).await;
     }

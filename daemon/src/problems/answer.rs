@@ -1,7 +1,7 @@
 //! Puts the found problems into an order and into words: which one explains which, and the response in one sentence. Pure functions.
 
 use konsul_api::number::to_u64;
-use konsul_api::problems::{Explanation, Hidden, Problem, ProblemKind, Severity};
+use konsul_api::problems::{Explanation, HiddenScope, Problem, ProblemKind, Severity};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ pub(super) struct Answer {
 /// What the response cannot contain.
 #[derive(Debug, Default)]
 pub(super) struct Gaps {
-    pub(super) hidden: Vec<Hidden>,
+    pub(super) hidden: Vec<HiddenScope>,
     pub(super) unknown: Vec<String>,
 }
 
@@ -165,5 +165,5 @@ fn without_problem(planned: &[Problem], gaps: &Gaps) -> String {
     }
 }
 
-/// The word for all services in [`Hidden::what`].
+/// The word for all services in [`HiddenScope::what`].
 pub(super) const SERVICES: &str = "services";

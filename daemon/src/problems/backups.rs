@@ -56,7 +56,7 @@ pub(super) fn settings(view: &View, members: &[Member]) -> Result<Vec<Problem>, 
 
 /// Returns a problem if the last voter with a configured destination was replaced by voters without one.
 fn lost_destination(former: &BackupDestination, servers: &[BackupServer]) -> Option<Problem> {
-    if cluster_destination(servers).is_some_and(|(present, _)| present.is_chosen()) {
+    if cluster_destination(servers).is_some_and(|(present, _)| present.is_configured()) {
         return None;
     }
     let voter = servers.iter().find(|server| server.voter && !server.settings.own_copy)?;
@@ -75,7 +75,7 @@ fn other_destination(server: &BackupServer, servers: &[BackupServer]) -> Option<
     let (wanted, model) = cluster_destination(servers).filter(|_| server.voter && !server.settings.own_copy)?;
     let own = match &server.settings.destination {
         Some(own) if own != wanted => format!("saves to {own}"),
-        None if server.must_report && (wanted.is_chosen() || !wanted.encryption.is_empty()) => {
+        None if server.must_report && (wanted.is_configured() || !wanted.encryption.is_empty()) => {
             "has reported no destination".to_owned()
         }
         Some(_) | None => return None,

@@ -240,7 +240,7 @@ pub(super) mod tests {
 
     /// Creates a state with instances, given as host and service, and critical checks since this time.
     pub(in crate::problems) fn state(instances: &[(&str, &str)], critical: &[Failing<'_>], since_ms: u64) -> Scratch {
-        let scratch = Scratch::make(&std::env::temp_dir()).unwrap();
+        let scratch = Scratch::create(&std::env::temp_dir()).unwrap();
         let mut commands = vec![Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_MAX })];
         for (host, name) in instances {
             let service = konsul_state::Service { id: name, name, ..konsul_state::Service::default() };

@@ -3,7 +3,7 @@
 use crate::backup::{Done, Reported};
 use crate::cluster::ca::Stage;
 use crate::cluster::identity::CertificateStatus;
-use crate::tls::Facts;
+use crate::tls::CertInfo;
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
 use konsul_api::number::{majority, to_u64};
 use konsul_api::problems::{Explanation, Problem, Reason, Severity};
@@ -173,7 +173,7 @@ impl Certificates {
         let stored = status.authority.as_ref().and_then(|authority| authority.stored().ok().flatten());
         let authority_ms = stored.and_then(|stored| {
             let active = stored.record.generations().iter().find(|generation| generation.stage == Stage::Active)?;
-            Facts::of(&active.certificate).ok().map(|facts| facts.validity.not_after_ms)
+            CertInfo::of(&active.certificate).ok().map(|facts| facts.validity.not_after_ms)
         });
         let own_ms = status.certificate().map(|own| own.facts.validity.not_after_ms);
         Certificates { own_ms, authority_ms }

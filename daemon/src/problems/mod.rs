@@ -25,7 +25,7 @@ use cluster::Times;
 use konsul_api::cluster::{ClusterStatus, Member, MemberState};
 use konsul_api::kv::NOTIFICATIONS;
 use konsul_api::number::to_u64;
-use konsul_api::problems::{ClusterSummary, Hidden, Problem, ProblemKind, Problems, Reason};
+use konsul_api::problems::{ClusterSummary, HiddenScope, Problem, ProblemKind, Problems, Reason};
 use konsul_state::{Level, Resource, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -140,14 +140,14 @@ fn shown(mut problem: Problem, guard: &Guard) -> Option<Problem> {
 }
 
 /// Lists what a client may not see without the permission to read everything about the cluster.
-fn hidden(guard: &Guard) -> Vec<Hidden> {
+fn hidden(guard: &Guard) -> Vec<HiddenScope> {
     let of = |resource, all: &str| {
         let what = match guard.sight(resource) {
             Sight::Everything => return None,
             Sight::Part => format!("some {all}"),
             Sight::Nothing => all.to_owned(),
         };
-        Some(Hidden { what, right: format!("{}:read", resource.word()) })
+        Some(HiddenScope { what, right: format!("{}:read", resource.word()) })
     };
     let cluster = of(Resource::Operator, "backups, certificates and the leader");
     of(Resource::Service, SERVICES).into_iter().chain(of(Resource::Node, "hosts")).chain(cluster).collect()

@@ -4,7 +4,7 @@
 use super::catalog::tests::{Failing, put, state};
 use super::cluster::tests::status;
 use super::*;
-use konsul_api::acl::{AgentRights, AgentRule};
+use konsul_api::acl::{AgentPermissions, AgentRule};
 use std::path::Path;
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -79,7 +79,7 @@ fn answer_to(situation: &Situation<'_>) -> Problems {
             level: "read".to_owned(),
         };
         let rules = reads.iter().map(rule).collect();
-        Guard::from_agent_rights(&AgentRights { rules, ..AgentRights::default() })
+        Guard::from_agent_rights(&AgentPermissions { rules, ..AgentPermissions::default() })
     });
     let facts = Facts {
         status: status(members, may_fail, has_leader),

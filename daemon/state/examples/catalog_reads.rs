@@ -33,7 +33,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         others = wanted;
         let began = Instant::now();
         for _ in 0..QUERIES {
-            look(&store)?;
+            query_service(&store)?;
         }
         println!("{others:>7} other instances: {:>6.1} µs", began.elapsed().as_secs_f64() * 1e6 / f64::from(QUERIES));
     }
@@ -41,7 +41,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Reads the same rows as `/v1/health/service/web`.
-fn look(store: &Store) -> Result<(), StateError> {
+fn query_service(store: &Store) -> Result<(), StateError> {
     let view = store.view()?;
     view.service_index("web")?;
     for instance in view.instances("web")? {

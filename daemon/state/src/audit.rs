@@ -109,17 +109,17 @@ impl<'a> LogCommand<'a> for Vec<AuditEvent<'a>> {
 
 /// Deletes the audit rows from before this time. Clocks differ, so an older row may follow a newer one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ForgetAudit {
+pub struct PruneAudit {
     /// Milliseconds since 1970.
     pub before_ms: u64,
 }
 
-fields!(ForgetAudit { before_ms });
+fields!(PruneAudit { before_ms });
 
 // The outcome is whether there were any such rows.
-proposal!(ForgetAudit: 32, "audit", since VERSION_OF_SESSIONS, written -> bool);
+proposal!(PruneAudit: 32, "audit", since VERSION_OF_SESSIONS, written -> bool);
 
-impl LogCommand<'_> for ForgetAudit {
+impl LogCommand<'_> for PruneAudit {
     fn apply(&self, w: &mut Writes<'_>, _: Index) -> Result<Outcome, StateError> {
         let mut old = Vec::new();
         for record in w.tables.at(AUDIT).under(&w.txn, &[])? {

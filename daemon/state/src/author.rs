@@ -20,7 +20,7 @@ pub enum Author<'a> {
 
 /// Whether the values that a command replaces or deletes are kept in the history of keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Keep {
+pub enum KeepHistory {
     /// They are kept within the bounds of the history.
     #[default]
     Usual,
@@ -32,13 +32,13 @@ pub enum Keep {
 
 /// The author of a command, and what the command asks of the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct By<'a> {
+pub struct Attribution<'a> {
     /// The author.
     pub author: Author<'a>,
     /// Whether the old values are kept.
-    pub keep: Keep,
+    pub keep: KeepHistory,
 }
 
 variants!(Author<'a> { 0 => Unknown, 1 => Token(accessor), 2 => User(id), 3 => Node(name), 4 => Restore });
-variants!(Keep { 0 => Usual, 1 => Required, 2 => Nothing });
-fields!(By<'a> { author, keep });
+variants!(KeepHistory { 0 => Usual, 1 => Required, 2 => Nothing });
+fields!(Attribution<'a> { author, keep });

@@ -65,7 +65,7 @@ impl Batch<'_> {
         let (times, command) = times::split(command).map_err(failed)?;
         let command = Command::decode(command).map_err(failed)?;
         if let Some(times) = times {
-            self.writes.times = self.writes.times.then(times);
+            self.writes.times = self.writes.times.advance(times);
         }
         assert!(index > self.last_command, "command {index} after command {}", self.last_command);
         self.writes.at_check_point = false;
@@ -93,7 +93,7 @@ impl Batch<'_> {
     /// Returns how often the commands changed a key, unless they may have changed anything else.
     pub fn only_changed_keys(&self) -> Option<usize> {
         let Writes { changes, has_other_commands, .. } = &self.writes;
-        (changes.are_keys() && !has_other_commands).then_some(changes.keys.len())
+        (changes.has_only_keys() && !has_other_commands).then_some(changes.keys.len())
     }
 
     /// Stores the caller's replication position with the data. The state machine does not parse it. `None` keeps the stored `membership`.

@@ -2,7 +2,7 @@
 
 /// The kinds of objects that clients can wait for. Each object has a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Watched {
+pub enum WatchKind {
     /// A key.
     Kv,
     /// A host, by name.
@@ -21,21 +21,21 @@ pub enum Watched {
     Hosts,
 }
 
-impl Watched {
+impl WatchKind {
     /// The number of kinds.
     pub const COUNT: usize = 8;
 
     /// Returns the number of the kind, from 0.
     pub const fn number(self) -> usize {
         match self {
-            Watched::Kv => 0,
-            Watched::Nodes => 1,
-            Watched::Services => 2,
-            Watched::Checks => 3,
-            Watched::Sessions => 4,
-            Watched::Events => 5,
-            Watched::PreparedQueries => 6,
-            Watched::Hosts => 7,
+            WatchKind::Kv => 0,
+            WatchKind::Nodes => 1,
+            WatchKind::Services => 2,
+            WatchKind::Checks => 3,
+            WatchKind::Sessions => 4,
+            WatchKind::Events => 5,
+            WatchKind::PreparedQueries => 6,
+            WatchKind::Hosts => 7,
         }
     }
 }
@@ -80,7 +80,7 @@ pub struct Changes {
     /// The prefixes of deleted trees with too many keys to list them in `keys`.
     pub trees: Vec<Box<[u8]>>,
     /// The changed rows of other tables, by the name that clients wait for, in lower case. A row may occur several times.
-    pub rows: Vec<(Watched, Box<[u8]>)>,
+    pub rows: Vec<(WatchKind, Box<[u8]>)>,
     /// The sessions that were created or ended, in log order.
     pub sessions: Vec<SessionChange>,
     /// Whether everything may have changed, for example by a restore.
@@ -96,7 +96,7 @@ impl Changes {
     }
 
     /// Whether keys changed, and nothing else.
-    pub(crate) fn are_keys(&self) -> bool {
+    pub(crate) fn has_only_keys(&self) -> bool {
         self.has_keys() && !self.has_others()
     }
 

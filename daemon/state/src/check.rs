@@ -28,7 +28,7 @@ impl CheckStatus {
     }
 
     /// Returns the status with this word.
-    pub fn of_word(word: &str) -> Option<CheckStatus> {
+    pub fn from_word(word: &str) -> Option<CheckStatus> {
         CheckStatus::ALL.into_iter().find(|status| status.word() == word)
     }
 }

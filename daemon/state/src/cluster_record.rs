@@ -65,7 +65,7 @@ impl<'a> LogCommand<'a> for WriteRecord<'a> {
 }
 
 /// The name and the value of a record, and the index of its last change.
-type Named<'v> = (&'v [u8], &'v [u8], Index);
+type NamedRecord<'v> = (&'v [u8], &'v [u8], Index);
 
 impl View {
     /// Returns the internal record with this name, and the index of its last change.
@@ -78,7 +78,7 @@ impl View {
     pub fn records_under<'v>(
         &'v self,
         prefix: &'v [u8],
-    ) -> Result<impl Iterator<Item = Result<Named<'v>, StateError>>, StateError> {
+    ) -> Result<impl Iterator<Item = Result<NamedRecord<'v>, StateError>>, StateError> {
         let records = self.store.tables.at(RECORDS).under(&self.txn, prefix)?;
         Ok(records.map(|record| {
             let (key, record) = record?;

@@ -6,14 +6,14 @@
 //! A command borrows the bytes that it was read from, such as an HTTP body or a log record. The node that proposes it encodes it once,
 //! and each node that applies it decodes it once.
 
-use crate::acl::{self, EncodedCheck, RIGHTS_CHECKED, RIGHTS_CHECKED_BY};
+use crate::acl::{self, ACL_CHECKED, ACL_CHECKED_BY, EncodedCheck};
 use crate::codec::{DecodeError, Reader};
 use crate::fields::Decode;
 use crate::proposal::{ChangedRows, FORMAT, GROUP, LogCommand, decode_command, encode_command};
 use crate::writes::Writes;
 use crate::{
-    AclWrite, AdmitMember, AuditEvent, By, CatalogWrite, CheckPoint, CreateJoinToken, Event, ForgetAudit,
-    ForgetHistory, FormCluster, Index, KvBatch, KvWrite, LockWrite, Outcome, PreparedQueryWrite, Proposal, RemoveAgent,
+    AclWrite, AdmitMember, Attribution, AuditEvent, CatalogWrite, CheckPoint, CreateJoinToken, Event, ForgetHistory,
+    FormCluster, Index, KvBatch, KvWrite, LockWrite, Outcome, PreparedQueryWrite, Proposal, PruneAudit, RemoveAgent,
     Restore, RetireMember, RevokeJoinToken, SessionWrite, StateError, TxnOp, UpgradeCluster, UseJoinToken, WriteRecord,
     txn,
 };
@@ -31,11 +31,11 @@ macro_rules! commands {
             Group(Vec<&'a [u8]>),
             /// A command of a client whose permissions were checked. Its outcome is [`Outcome::Outdated`] if permissions were revoked after
             /// the check, else the outcome of the contained command.
-            RightsChecked {
+            AclChecked {
                 /// The index up to which the checking node knew every revocation of permissions.
                 known: u64,
                 /// The author of the command; `None`: the entry was written before cluster version 4.
-                by: Option<By<'a>>,
+                by: Option<Attribution<'a>>,
                 /// The encoded command. It is neither a group nor another checked command.
                 command: &'a [u8],
             },
@@ -50,8 +50,8 @@ macro_rules! commands {
                 match self {
                     $(Command::$name(command) => command.encode(out),)+
                     Command::Group(members) => encode_command(Some(GROUP), members, out),
-                    Command::RightsChecked { known, by, command } => {
-                        encode_command(None, &EncodedCheck { known: *known, by: *by, command }, out);
+                    Command::AclChecked { known, by, command } => {
+                        encode_command(None, &EncodedCheck { known_revocation: *known, by: *by, command }, out);
                     }
                 }
             }
@@ -65,19 +65,19 @@ macro_rules! commands {
                         *from = after_number.clone();
                         Command::Group(Vec::get(from, "commands")?)
                     }
-                    RIGHTS_CHECKED => {
+                    ACL_CHECKED => {
                         *from = after_number.clone();
-                        Command::RightsChecked {
-                            known: from.u64("known rights")?,
+                        Command::AclChecked {
+                            known: from.u64("known revocation")?,
                             by: None,
                             command: from.bytes("command")?,
                         }
                     }
-                    RIGHTS_CHECKED_BY => {
+                    ACL_CHECKED_BY => {
                         *from = after_number.clone();
-                        Command::RightsChecked {
-                            known: from.u64("known rights")?,
-                            by: Some(By::get(from, "author")?),
+                        Command::AclChecked {
+                            known: from.u64("known revocation")?,
+                            by: Some(Attribution::get(from, "author")?),
                             command: from.bytes("command")?,
                         }
                     }
@@ -92,18 +92,18 @@ macro_rules! commands {
             pub(crate) fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
                 let failed = |source| StateError::Command { index: index.get(), source };
                 w.has_other_commands |=
-                    !matches!(self, Command::Kv(_) | Command::Txn(_) | Command::Batch(_) | Command::RightsChecked { .. });
+                    !matches!(self, Command::Kv(_) | Command::Txn(_) | Command::Batch(_) | Command::AclChecked { .. });
                 match self {
                     $(Command::$name(command) => command.apply(w, index),)+
                     Command::Group(_) => Err(failed(DecodeError::Invalid { what: "group in a group" })),
-                    Command::RightsChecked { known, by, command } => match Command::decode(command).map_err(failed)? {
-                        Command::Group(_) | Command::RightsChecked { .. } => {
+                    Command::AclChecked { known, by, command } => match Command::decode(command).map_err(failed)? {
+                        Command::Group(_) | Command::AclChecked { .. } => {
                             Err(failed(DecodeError::Invalid { what: "judged command" }))
                         }
-                        command if acl::is_still_so(w, *known) => {
+                        command if acl::is_check_current(w, *known) => {
                             w.history.set_author(&by.unwrap_or_default());
                             let outcome = command.apply(w, index);
-                            w.history.set_author(&By::default());
+                            w.history.set_author(&Attribution::default());
                             outcome
                         }
                         _outdated => Ok(Outcome::Outdated),
@@ -116,7 +116,7 @@ macro_rules! commands {
                 match self {
                     $(Command::$name(command) => command.changed_rows(),)+
                     Command::Group(_) => None,
-                    Command::RightsChecked { command, .. } => Command::decode(command).ok()?.changed_rows(),
+                    Command::AclChecked { command, .. } => Command::decode(command).ok()?.changed_rows(),
                 }
             }
 
@@ -124,7 +124,7 @@ macro_rules! commands {
                 match self {
                     $(Command::$name(command) => $adds_data(command),)+
                     Command::Group(members) => members.iter().any(|member| grows_state(member)),
-                    Command::RightsChecked { command, .. } => grows_state(command),
+                    Command::AclChecked { command, .. } => grows_state(command),
                 }
             }
         }
@@ -175,7 +175,7 @@ commands! {
     /// Changes access control.
     30 => Acl(AclWrite<'a>), adds_data: never;
     /// Deletes old rows of the audit.
-    32 => ForgetAudit(ForgetAudit), adds_data: never;
+    32 => PruneAudit(PruneAudit), adds_data: never;
     /// Removes a host with an agent.
     33 => RemoveAgent(RemoveAgent<'a>), adds_data: never;
     /// Removes old values of keys from the history.
@@ -201,7 +201,7 @@ impl<'a> Command<'a> {
     pub(crate) fn is_txn(&self) -> bool {
         match self {
             Command::Txn(_) => true,
-            Command::RightsChecked { command, .. } => Command::decode(command).is_ok_and(|command| command.is_txn()),
+            Command::AclChecked { command, .. } => Command::decode(command).is_ok_and(|command| command.is_txn()),
             _other => false,
         }
     }
@@ -215,10 +215,10 @@ pub fn grows_state(command: &[u8]) -> bool {
 
 /// Whether an encoded command contains a change by a client whose permissions no node has checked. Only nodes of the first release with
 /// access control propose such commands, as long as they do not know that it is on. Newer nodes put each change of a client into
-/// [`Command::RightsChecked`], so a new command needs no line here.
-pub fn is_unjudged(command: &[u8]) -> bool {
+/// [`Command::AclChecked`], so a new command needs no line here.
+pub fn lacks_acl_check(command: &[u8]) -> bool {
     match Command::decode(command) {
-        Ok(Command::Group(members)) => members.into_iter().any(is_unjudged),
+        Ok(Command::Group(members)) => members.into_iter().any(lacks_acl_check),
         // Nodes propose other commands as well, for example to report the results of checks and to restore archives.
         Ok(command) => matches!(
             command,

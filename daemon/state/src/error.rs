@@ -63,12 +63,12 @@ pub enum StateError {
 
 impl StateError {
     /// Whether all slots for readers were taken. They become free when slow clients lose their responses.
-    pub fn is_for_want_of_readers(&self) -> bool {
+    pub fn is_readers_full(&self) -> bool {
         matches!(self, StateError::Begin { source: heed::Error::Mdb(heed::MdbError::ReadersFull), .. })
     }
 
     /// Whether a newer version of the binary could read the data. In this case the data is not damaged.
-    pub fn is_of_a_newer_version(&self) -> bool {
+    pub fn needs_newer_binary(&self) -> bool {
         match self {
             StateError::Format { found, known } => found > known,
             StateError::Version { .. } | StateError::UnknownTable { .. } => true,

@@ -1,6 +1,6 @@
 //! Events that clients send to each other. The newest ones are kept in the order of the log.
 
-use crate::changes::Watched;
+use crate::changes::WatchKind;
 use crate::fields::fields;
 use crate::proposal::{LogCommand, done, proposal};
 use crate::rows::{self, Row, name_refusal, size_refusal};
@@ -61,7 +61,7 @@ impl<'a> LogCommand<'a> for Event<'a> {
             }
         }
         w.indexes.set(EVENTS, index.get());
-        w.changes.rows.push((Watched::Events, rows::key(&[self.name]).into()));
+        w.changes.rows.push((WatchKind::Events, rows::key(&[self.name]).into()));
         Ok(Outcome::None)
     }
 }

@@ -1,7 +1,7 @@
 //! The state of the history of keys during a batch: the author of the current command, and what the history may still keep.
 
 use crate::StateError;
-use crate::author::{By, Keep};
+use crate::author::{Attribution, KeepHistory};
 use crate::checksum::WriteTxn;
 use crate::codec::{Reader, Writer};
 use crate::fields::{Decode, Encode, encoded, fields};
@@ -9,7 +9,7 @@ use crate::schema::{SM, Tables, sm};
 use heed::RoTxn;
 
 /// The time after which a spent unit is available again: 200 units per second.
-const UNIT_MS: u64 = 5;
+const UNIT_REFILL_MS: u64 = 5;
 /// The largest number of saved units.
 const UNITS_MAX: u64 = 20_000;
 /// The size of a value for which one more unit is spent.
@@ -21,12 +21,12 @@ pub(crate) const BYTES_MAX: u64 = 256 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Usage {
     /// The time of the cluster clock at which all units are saved again.
-    full_ms: u64,
+    refilled_at_ms: u64,
     /// The size of all kept changes.
     pub(crate) bytes: u64,
 }
 
-fields!(Usage { full_ms, bytes });
+fields!(Usage { refilled_at_ms, bytes });
 
 impl Usage {
     pub(crate) fn load(tables: &Tables, txn: &RoTxn<'_>) -> Result<Usage, StateError> {
@@ -41,19 +41,19 @@ impl Usage {
 
     /// Returns the number of units that a command may spend now. Half of the saved units are reserved for commands that require their old
     /// values to be kept.
-    pub(crate) fn available(&self, now_ms: u64, keep: Keep) -> u64 {
+    pub(crate) fn available(&self, now_ms: u64, keep: KeepHistory) -> u64 {
         let units = match keep {
-            Keep::Usual => UNITS_MAX / 2,
-            Keep::Required => UNITS_MAX,
-            Keep::Nothing => 0,
+            KeepHistory::Usual => UNITS_MAX / 2,
+            KeepHistory::Required => UNITS_MAX,
+            KeepHistory::Nothing => 0,
         };
-        let spent_ms = self.full_ms.saturating_sub(now_ms);
-        (units * UNIT_MS).saturating_sub(spent_ms) / UNIT_MS
+        let spent_ms = self.refilled_at_ms.saturating_sub(now_ms);
+        (units * UNIT_REFILL_MS).saturating_sub(spent_ms) / UNIT_REFILL_MS
     }
 
     /// Spends available units.
     pub(crate) fn spend(&mut self, now_ms: u64, units: u64) {
-        self.full_ms = self.full_ms.max(now_ms) + units * UNIT_MS;
+        self.refilled_at_ms = self.refilled_at_ms.max(now_ms) + units * UNIT_REFILL_MS;
     }
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct HistoryState {
     /// The encoded author of the current command.
     pub(crate) author: Vec<u8>,
     /// Whether the current command keeps old values.
-    pub(crate) keep: Keep,
+    pub(crate) keep: KeepHistory,
     pub(crate) usage: Usage,
     /// The cluster time of the oldest kept change; `None`: it has to be looked up.
     pub(crate) oldest_ms: Option<u64>,
@@ -75,12 +75,12 @@ pub(crate) struct HistoryState {
 impl HistoryState {
     pub(crate) fn load(tables: &Tables, txn: &RoTxn<'_>) -> Result<HistoryState, StateError> {
         let usage = Usage::load(tables, txn)?;
-        let By { author, keep } = By::default();
+        let Attribution { author, keep } = Attribution::default();
         Ok(HistoryState { is_on: false, author: encoded(&author), keep, usage, oldest_ms: None, stored: usage })
     }
 
     /// Sets the author of the next command.
-    pub(crate) fn set_author(&mut self, by: &By<'_>) {
+    pub(crate) fn set_author(&mut self, by: &Attribution<'_>) {
         self.author.clear();
         let mut to = Writer::over(std::mem::take(&mut self.author));
         by.author.put(&mut to);
@@ -101,16 +101,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn units_are_saved_over_time_and_half_of_them_are_reserved() {
+    fn the_history_budget_refills_over_time_and_half_of_it_is_reserved() {
         let mut usage = Usage::default();
         assert_eq!(
-            [Keep::Usual, Keep::Required, Keep::Nothing].map(|keep| usage.available(0, keep)),
+            [KeepHistory::Usual, KeepHistory::Required, KeepHistory::Nothing].map(|keep| usage.available(0, keep)),
             [10_000, 20_000, 0]
         );
         usage.spend(0, 10_000);
-        assert_eq!([Keep::Usual, Keep::Required].map(|keep| usage.available(0, keep)), [0, 10_000]);
-        assert_eq!([Keep::Usual, Keep::Required].map(|keep| usage.available(1_000, keep)), [200, 10_200]);
-        assert_eq!(usage.available(u64::MAX, Keep::Required), 20_000);
+        assert_eq!([KeepHistory::Usual, KeepHistory::Required].map(|keep| usage.available(0, keep)), [0, 10_000]);
+        assert_eq!([KeepHistory::Usual, KeepHistory::Required].map(|keep| usage.available(1_000, keep)), [200, 10_200]);
+        assert_eq!(usage.available(u64::MAX, KeepHistory::Required), 20_000);
     }
 
     #[test]

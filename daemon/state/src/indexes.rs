@@ -10,10 +10,10 @@ use crate::table::TableId;
 use heed::RoTxn;
 
 /// The record format with the indexes of `kv` and `tombstones` and the floor.
-const KEYS_ONLY: u8 = 1;
-/// The record format that also contains the indexes of other tables, after those of [`KEYS_ONLY`]. Earlier binaries know only
-/// [`KEYS_ONLY`], so a command may set the index of another table only from a cluster version on that every member supports.
-const ALL_TABLES: u8 = 2;
+const FORMAT_KEYS_ONLY: u8 = 1;
+/// The record format that also contains the indexes of other tables, after those of [`FORMAT_KEYS_ONLY`]. Earlier binaries know only
+/// [`FORMAT_KEYS_ONLY`], so a command may set the index of another table only from a cluster version on that every member supports.
+const FORMAT_ALL_TABLES: u8 = 2;
 
 /// The log index of the newest change of each table; 0: no command has changed the table yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +49,7 @@ impl TableIndexes {
         self.newest[position(table)] = index;
     }
 
-    /// Returns the tables with an index that [`KEYS_ONLY`] does not contain.
+    /// Returns the tables with an index that [`FORMAT_KEYS_ONLY`] does not contain.
     fn others(&self) -> impl Iterator<Item = (TableId, u64)> {
         let all = TABLES.into_iter().zip(self.newest);
         all.filter(|(table, index)| ![KV, TOMBSTONES].contains(table) && *index > 0)
@@ -58,7 +58,7 @@ impl TableIndexes {
     fn encode(&self) -> Vec<u8> {
         let others = self.others().count();
         let mut out = Writer::new();
-        out.u8(if others == 0 { KEYS_ONLY } else { ALL_TABLES });
+        out.u8(if others == 0 { FORMAT_KEYS_ONLY } else { FORMAT_ALL_TABLES });
         for index in [self.of(KV), self.of(TOMBSTONES), self.floor] {
             out.u64(index);
         }
@@ -80,15 +80,15 @@ impl TableIndexes {
         indexes.set(TOMBSTONES, from.u64("tombstones index")?);
         indexes.floor = from.u64("index floor")?;
         match version {
-            KEYS_ONLY => {}
-            ALL_TABLES => {
+            FORMAT_KEYS_ONLY => {}
+            FORMAT_ALL_TABLES => {
                 for (number, index) in from.list("table indexes", |from| Ok((from.u8("table")?, from.u64("index")?)))? {
                     let unknown =
                         |_| DecodeError::unknown("table with an index", number, TABLES[TABLES.len() - 1].number);
                     indexes.set(table_of_number(number).map_err(unknown)?, index);
                 }
             }
-            found => return Err(DecodeError::unknown("version of the table indexes", found, ALL_TABLES)),
+            found => return Err(DecodeError::unknown("version of the table indexes", found, FORMAT_ALL_TABLES)),
         }
         from.end("table indexes")?;
         Ok(indexes)
@@ -101,7 +101,7 @@ mod tests {
     use crate::schema::AUDIT;
 
     #[test]
-    fn indexes_of_keys_alone_keep_their_bytes() {
+    fn the_keys_only_format_is_stable() {
         let mut indexes = TableIndexes { floor: 1, ..TableIndexes::default() };
         indexes.set(KV, 300);
         indexes.set(TOMBSTONES, 2);
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn data_of_a_newer_program_is_refused() {
+    fn data_of_a_newer_version_is_refused() {
         for record in [&[3, 0, 0, 0][..], &[2, 0, 0, 0, 1, 200, 7]] {
             assert!(matches!(TableIndexes::decode(record), Err(DecodeError::Unknown { .. })), "{record:?}");
         }

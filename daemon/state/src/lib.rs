@@ -53,23 +53,23 @@ mod view;
 mod writes;
 
 pub use acl::{
-    ACL_LOGINS_MAX, ACL_ROWS_MAX, ANONYMOUS, AclBindTo, AclBinding, AclMethod, AclMode, AclPolicy, AclRole, AclToken,
-    AclWrite, EnableAcl, Holder, Identities, Level, MANAGEMENT, MANAGEMENT_NAME, MANAGEMENT_RULES, NodeIdentity,
-    Resource, Rights, RightsChecked, Rule, ServiceIdentity,
+    ACL_LOGINS_MAX, ACL_ROWS_MAX, ANONYMOUS, AclBindTo, AclBinding, AclChecked, AclMethod, AclMode, AclPolicy, AclRole,
+    AclToken, AclWrite, EnableAcl, Identities, Level, MANAGEMENT, MANAGEMENT_NAME, MANAGEMENT_RULES, NodeIdentity,
+    Permissions, ResolvedToken, Resource, Rule, ServiceIdentity,
 };
 pub use agent_host::{AgentHost, RemoveAgent};
-pub use audit::{AUDIT_EVENTS_MAX, AUDIT_ROWS_MAX, AUDIT_TEXT_BYTES_MAX, AuditEvent, AuditId, AuditRow, ForgetAudit};
-pub use author::{Author, By, Keep};
+pub use audit::{AUDIT_EVENTS_MAX, AUDIT_ROWS_MAX, AUDIT_TEXT_BYTES_MAX, AuditEvent, AuditId, AuditRow, PruneAudit};
+pub use author::{Attribution, Author, KeepHistory};
 pub use batch::Batch;
 pub use catalog::{
     CatalogOp, CatalogRow, CatalogSummary, CatalogTable, CatalogVerb, CatalogWrite, CheckReport, Deregistration,
     HostRows, Instance, Node, NodeSummary, Registration, SERF_HEALTH, Service, ServiceSummary,
 };
-pub use changes::{Changes, SessionChange, SessionEnd, Watched};
+pub use changes::{Changes, SessionChange, SessionEnd, WatchKind};
 pub use check::{Check, CheckStatus, Origin};
 pub use cluster_record::{RECORD_BYTES_MAX, WriteRecord};
 pub use codec::{DecodeError, Reader, Writer};
-pub use command::{Command, grows_state, is_unjudged};
+pub use command::{Command, grows_state, lacks_acl_check};
 pub use digest::{CheckPoint, Digest, Digester};
 pub use error::StateError;
 pub use event::{EVENTS_MAX, Event};
@@ -80,8 +80,8 @@ pub use join_token::{
     JoinTokenRevoked, JoinTokenUse, RevokeJoinToken, UseJoinToken,
 };
 pub use kv::{
-    ChangeKind, Entry, ForgetHistory, KeyChange, Keys, KvBatch, KvBatchOutcome, KvWrite, ListIndex, ListLimit, Listed,
-    OldValue, Part, STEP_KEYS_MAX, UNKEPT_MAX, Written,
+    ChangeKind, EXCLUSIONS_MAX, Entry, EntryList, ForgetHistory, KeyChange, Keys, KvBatch, KvBatchOutcome, KvWrite,
+    ListIndex, ListLimit, OldValue, Part, STEP_KEYS_MAX, WriteInfo,
 };
 pub use lock::LockWrite;
 pub use members::{AdmitMember, FormCluster, Member, RetireMember};
@@ -97,9 +97,9 @@ pub use session::{Behavior, ExpireSessions, SESSIONS_MAX, Session, SessionWrite}
 pub use split_group::{GroupPart, divide_group, shared_commands};
 pub use store::Store;
 pub use times::{Times, command_of, stamp, times_of};
-pub use txn::{TXN_RESULT_BYTES_MAX, TxnAnswer, TxnOp};
+pub use txn::{TXN_RESULT_BYTES_MAX, TxnOp, TxnOutcome};
 pub use version::{
     UpgradeCluster, VERSION_MAX, VERSION_MIN, VERSION_OF_AGENTS, VERSION_OF_CHECK_POINTS, VERSION_OF_CUT_OFF,
-    VERSION_OF_SEGMENTS, VERSION_OF_SESSIONS, version_brings,
+    VERSION_OF_SEGMENTS, VERSION_OF_SESSIONS, version_features,
 };
 pub use view::{Position, View};

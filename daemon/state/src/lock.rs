@@ -52,8 +52,8 @@ impl Proposal for LockWrite<'_> {
         usize::from(!self.acquire)
     }
 
-    fn outcome(answer: Outcome) -> Result<bool, NotApplied> {
-        written(answer)
+    fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
+        written(reply)
     }
 }
 
@@ -64,8 +64,10 @@ impl<'a> LogCommand<'a> for LockWrite<'a> {
         }
         Ok(match write(w, index, self)? {
             Ok(_) => Outcome::Written(true),
-            Err(NoLock::InvalidSession) => Outcome::Refused(format!("invalid session \"{}\"", SessionId(self.session))),
-            Err(NoLock::Held | NoLock::Delayed | NoLock::NotHeld) => Outcome::Written(false),
+            Err(LockRefusal::InvalidSession) => {
+                Outcome::Refused(format!("invalid session \"{}\"", SessionId(self.session)))
+            }
+            Err(LockRefusal::Held | LockRefusal::Delayed | LockRefusal::NotHeld) => Outcome::Written(false),
         })
     }
 
@@ -76,7 +78,7 @@ impl<'a> LogCommand<'a> for LockWrite<'a> {
 
 /// The reason why a session cannot acquire or release a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NoLock {
+pub(crate) enum LockRefusal {
     /// The session does not exist.
     InvalidSession,
     /// Another session holds the lock.
@@ -92,26 +94,26 @@ pub(crate) fn write(
     w: &mut Writes<'_>,
     index: Index,
     lock: &LockWrite<'_>,
-) -> Result<Result<Head, NoLock>, StateError> {
+) -> Result<Result<Head, LockRefusal>, StateError> {
     if lock.acquire { acquire(w, index, lock) } else { release(w, index, lock) }
 }
 
-fn acquire(w: &mut Writes<'_>, index: Index, lock: &LockWrite<'_>) -> Result<Result<Head, NoLock>, StateError> {
+fn acquire(w: &mut Writes<'_>, index: Index, lock: &LockWrite<'_>) -> Result<Result<Head, LockRefusal>, StateError> {
     let LockWrite { key, value, flags, session, .. } = *lock;
     if w.tables.at(SESSIONS).get(&w.txn, &session)?.is_none() {
-        return Ok(Err(NoLock::InvalidSession));
+        return Ok(Err(LockRefusal::InvalidSession));
     }
     let old = kv::get(&w.tables, &w.txn, key)?;
     let holder = old.and_then(|(head, _)| head.session);
     if holder.is_some_and(|holder| holder != session) {
-        return Ok(Err(NoLock::Held));
+        return Ok(Err(LockRefusal::Held));
     }
     if let Some((head, _)) = old.filter(|(head, old)| holder.is_some() && head.flags == flags && *old == value) {
         return Ok(Ok(head));
     }
     let old = old.map(|(head, _)| head);
     if holder.is_none() && is_delayed(w, key)? {
-        return Ok(Err(NoLock::Delayed));
+        return Ok(Err(LockRefusal::Delayed));
     }
     let lock_index = match old {
         Some(head) if holder.is_some() => head.lock_index,
@@ -129,10 +131,10 @@ fn acquire(w: &mut Writes<'_>, index: Index, lock: &LockWrite<'_>) -> Result<Res
     Ok(Ok(head))
 }
 
-fn release(w: &mut Writes<'_>, index: Index, lock: &LockWrite<'_>) -> Result<Result<Head, NoLock>, StateError> {
+fn release(w: &mut Writes<'_>, index: Index, lock: &LockWrite<'_>) -> Result<Result<Head, LockRefusal>, StateError> {
     let LockWrite { key, value, flags, session, .. } = *lock;
     let old = kv::get(&w.tables, &w.txn, key)?.map(|(head, _)| head);
-    let Some(old) = old.filter(|head| head.session == Some(session)) else { return Ok(Err(NoLock::NotHeld)) };
+    let Some(old) = old.filter(|head| head.session == Some(session)) else { return Ok(Err(LockRefusal::NotHeld)) };
     let head = Head { flags, modify_index: index.get(), session: None, ..old };
     kv::put(w, index, key, &head, value)?;
     w.delete(KEYS_BY_SESSION, &[&session, key].concat())?;
@@ -157,7 +159,7 @@ impl fmt::Display for SessionId {
 /// Prevents every session from locking this key for `ms` milliseconds of the cluster clock.
 pub(crate) fn delay(w: &mut Writes<'_>, key: &[u8], ms: u64) -> Result<(), StateError> {
     let now = w.times.cluster_ms;
-    forget_delays(w, now)?;
+    prune_delays(w, now)?;
     let end = now.saturating_add(ms).to_be_bytes();
     if let Some(old) = w.tables.at(LOCK_DELAYS).get(&w.txn, key)?.map(<[u8]>::to_vec) {
         w.delete(LOCK_DELAYS_BY_END, &[&old, key].concat())?;
@@ -172,7 +174,7 @@ fn is_delayed(w: &Writes<'_>, key: &[u8]) -> Result<bool, StateError> {
 }
 
 /// Deletes the lock delays that have passed.
-fn forget_delays(w: &mut Writes<'_>, now: u64) -> Result<(), StateError> {
+fn prune_delays(w: &mut Writes<'_>, now: u64) -> Result<(), StateError> {
     let now = now.to_be_bytes();
     while let Some((order, _)) = w.tables.at(LOCK_DELAYS_BY_END).first(&w.txn)? {
         if order >= now.as_slice() {
@@ -187,65 +189,65 @@ fn forget_delays(w: &mut Writes<'_>, now: u64) -> Result<(), StateError> {
 
 /// The common record of deleted keys whose own lock indexes were removed.
 #[derive(Debug, Clone, Copy)]
-struct Forgotten {
+struct LockIndexFloor {
     /// The highest lock index of these keys.
     floor: u64,
     /// The number of stored lock indexes at which the next ones are removed.
     indexes_max: u64,
 }
 
-fields!(Forgotten { floor, indexes_max });
+fields!(LockIndexFloor { floor, indexes_max });
 
-impl Forgotten {
-    fn of(record: Option<&[u8]>) -> Result<Forgotten, StateError> {
+impl LockIndexFloor {
+    fn of(record: Option<&[u8]>) -> Result<LockIndexFloor, StateError> {
         let Some(record) = record else {
-            return Ok(Forgotten { floor: 0, indexes_max: LOCK_INDEXES_MAX });
+            return Ok(LockIndexFloor { floor: 0, indexes_max: LOCK_INDEXES_MAX });
         };
-        Forgotten::get(&mut Reader::new(record), "lock indexes").map_err(|e| SM.damaged(e))
+        LockIndexFloor::get(&mut Reader::new(record), "lock indexes").map_err(|e| SM.damaged(e))
     }
 }
 
 /// Returns this record with a floor of at least `lock_index`.
-pub(crate) fn raised(record: Option<&[u8]>, lock_index: Index) -> Result<Vec<u8>, StateError> {
-    let forgotten = Forgotten::of(record)?;
-    Ok(encoded(&Forgotten { floor: forgotten.floor.max(lock_index.get()), ..forgotten }))
+pub(crate) fn with_raised_floor(record: Option<&[u8]>, lock_index: Index) -> Result<Vec<u8>, StateError> {
+    let forgotten = LockIndexFloor::of(record)?;
+    Ok(encoded(&LockIndexFloor { floor: forgotten.floor.max(lock_index.get()), ..forgotten }))
 }
 
 /// Raises the lock indexes of all keys to `next`.
 pub(crate) fn raise_all(w: &mut Writes<'_>, next: Index) -> Result<(), StateError> {
-    let of_others = raised(w.tables.at(SM).get(&w.txn, sm::LOCKS)?, next)?;
+    let of_others = with_raised_floor(w.tables.at(SM).get(&w.txn, sm::LOCKS)?, next)?;
     w.put(SM, sm::LOCKS, &[&of_others])?;
     let mut keys = Vec::new();
     for record in w.tables.at(LOCK_INDEXES).under(&w.txn, &[])? {
         keys.push(record?.0.to_vec());
     }
-    keys.iter().try_for_each(|key| remember(w, key, next.get()))
+    keys.iter().try_for_each(|key| store_lock_index(w, key, next.get()))
 }
 
 fn next_lock_index(w: &mut Writes<'_>, key: &[u8], of_entry: u64) -> Result<u64, StateError> {
     let last = match w.tables.at(LOCK_INDEXES).get(&w.txn, key)? {
         Some(record) => decode(record).map_err(|e| LOCK_INDEXES.damaged(e))?,
         None => {
-            let forgotten = Forgotten::of(w.tables.at(SM).get(&w.txn, sm::LOCKS)?)?;
+            let forgotten = LockIndexFloor::of(w.tables.at(SM).get(&w.txn, sm::LOCKS)?)?;
             if w.tables.at(LOCK_INDEXES).len(&w.txn)? >= forgotten.indexes_max {
-                forget_indexes(w, forgotten.floor)?
+                prune_indexes(w, forgotten.floor)?
             } else {
                 forgotten.floor
             }
         }
     };
     let next = last.max(of_entry).saturating_add(1);
-    remember(w, key, next)?;
+    store_lock_index(w, key, next)?;
     Ok(next)
 }
 
 /// Stores the lock index of a key separately from the key.
-pub(crate) fn remember(w: &mut Writes<'_>, key: &[u8], lock_index: u64) -> Result<(), StateError> {
+pub(crate) fn store_lock_index(w: &mut Writes<'_>, key: &[u8], lock_index: u64) -> Result<(), StateError> {
     w.put(LOCK_INDEXES, key, &[&lock_index.to_le_bytes()])
 }
 
 /// Removes the lock indexes of deleted keys. Returns the new floor.
-fn forget_indexes(w: &mut Writes<'_>, mut floor: u64) -> Result<u64, StateError> {
+fn prune_indexes(w: &mut Writes<'_>, mut floor: u64) -> Result<u64, StateError> {
     let mut gone = Vec::new();
     for record in w.tables.at(LOCK_INDEXES).under(&w.txn, &[])? {
         let (key, record) = record?;
@@ -258,7 +260,7 @@ fn forget_indexes(w: &mut Writes<'_>, mut floor: u64) -> Result<u64, StateError>
         w.delete(LOCK_INDEXES, &key)?;
     }
     let indexes_max = LOCK_INDEXES_MAX.max(2 * w.tables.at(LOCK_INDEXES).len(&w.txn)?);
-    w.put(SM, sm::LOCKS, &[&encoded(&Forgotten { floor, indexes_max })])?;
+    w.put(SM, sm::LOCKS, &[&encoded(&LockIndexFloor { floor, indexes_max })])?;
     Ok(floor)
 }
 

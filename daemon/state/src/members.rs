@@ -36,7 +36,7 @@ pub struct FormCluster {
 /// The number for the first cluster version. The first release supports only this number.
 const FORM: u8 = 4;
 /// The number for any other cluster version.
-const FORM_AT: u8 = 17;
+const FORM_WITH_VERSION: u8 = 17;
 
 impl Encode for FormCluster {
     fn put(&self, to: &mut Writer) {
@@ -44,7 +44,7 @@ impl Encode for FormCluster {
             to.u8(FORM);
             to.raw(&self.cluster_id);
         } else {
-            to.u8(FORM_AT);
+            to.u8(FORM_WITH_VERSION);
             to.raw(&self.cluster_id);
             to.u32(self.version);
         }
@@ -66,8 +66,8 @@ impl Proposal for FormCluster {
     const LABELS: &'static [&'static str] = &["form"];
     const SINCE: u32 = VERSION_MIN;
 
-    fn outcome(answer: Outcome) -> Result<(), NotApplied> {
-        done(answer)
+    fn outcome(reply: Outcome) -> Result<(), NotApplied> {
+        done(reply)
     }
 }
 
@@ -91,12 +91,12 @@ impl LogCommand<'_> for FormCluster {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AdmitMember<'a> {
     /// The id that the node requests. It is granted if no node ever had it; 0: the node requests no particular id.
-    pub wished: u64,
+    pub requested_id: u64,
     /// The node's name.
     pub name: &'a str,
 }
 
-fields!(AdmitMember<'a> { wished, name });
+fields!(AdmitMember<'a> { requested_id, name });
 
 /// The outcome is the id that was granted.
 impl Proposal for AdmitMember<'_> {
@@ -105,17 +105,17 @@ impl Proposal for AdmitMember<'_> {
     const LABELS: &'static [&'static str] = &["admit"];
     const SINCE: u32 = VERSION_MIN;
 
-    fn outcome(answer: Outcome) -> Result<u64, NotApplied> {
-        if let Outcome::Admitted { node_id } = answer { Ok(node_id) } else { Err(answer.into()) }
+    fn outcome(reply: Outcome) -> Result<u64, NotApplied> {
+        if let Outcome::Admitted { node_id } = reply { Ok(node_id) } else { Err(reply.into()) }
     }
 }
 
 impl<'a> LogCommand<'a> for AdmitMember<'a> {
     /// The table contains every granted id, and no command deletes from it.
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
-        let AdmitMember { wished, name } = *self;
-        let node_id = if wished != 0 && w.tables.at(MEMBERS).get(&w.txn, &wished.to_be_bytes())?.is_none() {
-            wished
+        let AdmitMember { requested_id, name } = *self;
+        let node_id = if requested_id != 0 && w.tables.at(MEMBERS).get(&w.txn, &requested_id.to_be_bytes())?.is_none() {
+            requested_id
         } else {
             let highest = match w.tables.at(MEMBERS).last(&w.txn)? {
                 Some((key, _)) => granted_id(key).map_err(|e| MEMBERS.damaged(e))?,

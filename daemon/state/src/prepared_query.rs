@@ -2,7 +2,7 @@
 //!
 //! The state machine does not parse the definition of a query. It uses only the name.
 
-use crate::changes::Watched;
+use crate::changes::WatchKind;
 use crate::codec::DecodeError;
 use crate::fields::{fields, variants};
 use crate::proposal::{ChangedRows, Extent, LogCommand, written};
@@ -60,8 +60,8 @@ impl Proposal for PreparedQueryWrite<'_> {
     const SINCE: u32 = VERSION_OF_SESSIONS;
     const GROUPABLE: bool = true;
 
-    fn outcome(answer: Outcome) -> Result<bool, NotApplied> {
-        written(answer)
+    fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
+        written(reply)
     }
 }
 
@@ -120,7 +120,7 @@ fn put(w: &mut Writes<'_>, index: Index, query: &PreparedQuery<'_>) -> Result<Ou
 
 fn touch(w: &mut Writes<'_>, index: Index, id: [u8; 16]) {
     w.indexes.set(PREPARED_QUERIES, index.get());
-    w.changes.rows.push((Watched::PreparedQueries, id.into()));
+    w.changes.rows.push((WatchKind::PreparedQueries, id.into()));
 }
 
 fn name_of(w: &Writes<'_>, id: [u8; 16]) -> Result<Option<String>, StateError> {

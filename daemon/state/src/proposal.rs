@@ -42,7 +42,7 @@ pub trait Proposal: Encode {
     }
 
     /// Converts the response of the log to an outcome of this command. An outcome of another command is an error.
-    fn outcome(answer: Outcome) -> Result<Self::Outcome, NotApplied>;
+    fn outcome(reply: Outcome) -> Result<Self::Outcome, NotApplied>;
 }
 
 /// A command from the view of the nodes that apply it. The table in [`crate::command`] has a row for it.
@@ -99,18 +99,18 @@ impl From<Outcome> for NotApplied {
     }
 }
 
-pub(crate) fn done(answer: Outcome) -> Result<(), NotApplied> {
-    if answer == Outcome::None { Ok(()) } else { Err(answer.into()) }
+pub(crate) fn done(outcome: Outcome) -> Result<(), NotApplied> {
+    if outcome == Outcome::None { Ok(()) } else { Err(outcome.into()) }
 }
 
-pub(crate) fn written(answer: Outcome) -> Result<bool, NotApplied> {
-    if let Outcome::Written(written) = answer { Ok(written) } else { Err(answer.into()) }
+pub(crate) fn written(outcome: Outcome) -> Result<bool, NotApplied> {
+    if let Outcome::Written(written) = outcome { Ok(written) } else { Err(outcome.into()) }
 }
 
 /// Converts the outcome of a command. A command that creates something has no result; one that changes or removes something returns whether
 /// the object existed.
-pub(crate) fn done_or_written(answer: Outcome) -> Result<bool, NotApplied> {
-    if answer == Outcome::None { Ok(true) } else { written(answer) }
+pub(crate) fn done_or_written(outcome: Outcome) -> Result<bool, NotApplied> {
+    if outcome == Outcome::None { Ok(true) } else { written(outcome) }
 }
 
 /// Implements [`Proposal`] for a command with one number and one name in metrics, whose outcome [`done`] or [`written`] converts:

@@ -41,7 +41,7 @@ impl View {
             return self.records(each);
         }
         let of_each_key = next.get().to_le_bytes();
-        let of_others = lock::raised(self.store.tables.at(SM).get(&self.txn, sm::LOCKS)?, next)?;
+        let of_others = lock::with_raised_floor(self.store.tables.at(SM).get(&self.txn, sm::LOCKS)?, next)?;
         let of_others = Record { table: SM.number, key: sm::LOCKS, value: &of_others };
         let mut is_put = false;
         self.records(|record| {

@@ -13,7 +13,7 @@ use crate::schema::{KEYS_BY_SESSION, KV, LOCK_INDEXES, SM, STAGED, sm};
 use crate::table::TableId;
 use crate::version::{self, VERSION_MIN, VERSION_OF_SESSIONS};
 use crate::writes::Writes;
-use crate::{Index, NotApplied, Outcome, Proposal, RightsChecked, SessionWrite, StateError, lock};
+use crate::{AclChecked, Index, NotApplied, Outcome, Proposal, SessionWrite, StateError, lock};
 
 const RECORD_VERSION: u8 = 1;
 /// The amount of data that is copied at a time during the commit, which limits the memory for the copy.
@@ -66,8 +66,8 @@ impl Proposal for Restore<'_> {
     const LABELS: &'static [&'static str] = &["restore"];
     const SINCE: u32 = VERSION_MIN;
 
-    fn outcome(answer: Outcome) -> Result<u64, NotApplied> {
-        if let Outcome::Restored { entries } = answer { Ok(entries) } else { Err(answer.into()) }
+    fn outcome(reply: Outcome) -> Result<u64, NotApplied> {
+        if let Outcome::Restored { entries } = reply { Ok(entries) } else { Err(reply.into()) }
     }
 }
 
@@ -87,7 +87,7 @@ impl Encode for EndHolders<'_> {
             let end = SessionWrite::End { id: *id, is_expired: false };
             // The node checked the permission to restore, which includes this. Leaders refuse changes of sessions without a check of
             // permissions.
-            encoded_command(&RightsChecked { known: Index::new(u64::MAX), by: None, proposal: &end })
+            encoded_command(&AclChecked { known_revocation: Index::new(u64::MAX), by: None, proposal: &end })
         };
         self.holders.iter().map(ending).chain([encoded_command(self.step)]).collect::<Vec<_>>().put(to);
     }
@@ -99,8 +99,8 @@ impl Proposal for EndHolders<'_> {
     const LABELS: &'static [&'static str] = &["restore"];
     const SINCE: u32 = VERSION_OF_SESSIONS;
 
-    fn outcome(answer: Outcome) -> Result<u64, NotApplied> {
-        let Outcome::Group(each) = answer else { return Err(answer.into()) };
+    fn outcome(reply: Outcome) -> Result<u64, NotApplied> {
+        let Outcome::Group(each) = reply else { return Err(reply.into()) };
         each.into_iter().next_back().map_or_else(|| Err(Outcome::None.into()), Restore::outcome)
     }
 }
@@ -228,7 +228,7 @@ fn copy_staged(w: &mut Writes<'_>, index: Index) -> Result<(), StateError> {
             w.tables.at(KV).append(&mut w.txn, key, record)?;
             let (head, _) = Head::decode(record).map_err(|e| KV.damaged(e))?;
             if keeps_lock_indexes && head.lock_index > 0 {
-                lock::remember(w, key, head.lock_index)?;
+                lock::store_lock_index(w, key, head.lock_index)?;
             }
         }
     }

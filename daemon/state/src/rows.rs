@@ -32,7 +32,7 @@ pub const ROW_BYTES_MAX: usize = 64 << 10;
 
 /// The effect of writing a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Put {
+pub(crate) enum PutEffect {
     /// The row already had this content and keeps its indexes.
     Same,
     Created,
@@ -64,21 +64,21 @@ pub(crate) fn put(
     table: TableId,
     key: &[u8],
     value: &impl Encode,
-) -> Result<Put, StateError> {
+) -> Result<PutEffect, StateError> {
     let fields = encoded(value);
     let now = index.get().to_le_bytes();
     let old = w.tables.at(table).get(&w.txn, key)?;
     let (create_index, put) = match old {
-        Some(record) if record.get(HEAD_BYTES..) == Some(fields.as_slice()) => return Ok(Put::Same),
+        Some(record) if record.get(HEAD_BYTES..) == Some(fields.as_slice()) => return Ok(PutEffect::Same),
         Some(record) => {
             let mut from = Reader::new(record);
             let mut created = || {
                 from.version("row version", RECORD_VERSION)?;
                 from.array("create index")
             };
-            (created().map_err(|e| table.damaged(e))?, Put::Changed)
+            (created().map_err(|e| table.damaged(e))?, PutEffect::Changed)
         }
-        None => (now, Put::Created),
+        None => (now, PutEffect::Created),
     };
     w.put(table, key, &[&[RECORD_VERSION], &create_index, &now, &fields])?;
     Ok(put)
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_equal_in_upper_and_lower_case_and_do_not_run_into_each_other() {
+    fn row_keys_ignore_case_and_keep_names_separate() {
         assert_eq!(key(&["Web", "A-É"]), "web\0a-É".as_bytes());
         assert_ne!(key(&["a", "bc"]), key(&["ab", "c"]));
         assert!(key(&["a", "b"]).starts_with(&prefix(&["A"])));

@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// Rows by table and key. Each one has the number of entries up to the last one that changes it.
-type Used<'a> = BTreeMap<(TableId, Cow<'a, [u8]>), usize>;
+type ChangedRowMap<'a> = BTreeMap<(TableId, Cow<'a, [u8]>), usize>;
 
 /// The commands of a group that share one log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub struct GroupPart {
     /// The encoded log entry: a single command, or a smaller group.
     pub command: Vec<u8>,
     /// The positions of these commands in the original group.
-    pub places: Vec<usize>,
+    pub positions: Vec<usize>,
 }
 
 /// Returns the commands of a group, or a single command as a group of one; `None`: the command must not share a log entry with others, or
@@ -41,11 +41,11 @@ pub fn divide_group(command: &[u8]) -> Option<Vec<GroupPart>> {
         return None;
     }
     let Ok(Command::Group(members)) = Command::decode(command) else { return None };
-    let mut used: BTreeMap<Extent, Used<'_>> = BTreeMap::new();
+    let mut used: BTreeMap<Extent, ChangedRowMap<'_>> = BTreeMap::new();
     let mut entries: BTreeMap<(Option<Extent>, usize), Vec<usize>> = BTreeMap::new();
-    for (place, member) in members.iter().enumerate() {
+    for (position, member) in members.iter().enumerate() {
         let entry = match Command::decode(member).ok()?.changed_rows()? {
-            ChangedRows::Unknown => (None, place),
+            ChangedRows::Unknown => (None, position),
             ChangedRows::Known(extent, rows) => {
                 let used = used.entry(extent).or_default();
                 let next = rows.iter().filter_map(|row| used.get(row).copied()).max().unwrap_or(0);
@@ -53,13 +53,13 @@ pub fn divide_group(command: &[u8]) -> Option<Vec<GroupPart>> {
                 (Some(extent), next)
             }
         };
-        entries.entry(entry).or_default().push(place);
+        entries.entry(entry).or_default().push(position);
     }
     if entries.len() < 2 {
         return None;
     }
-    let part = |places: Vec<usize>| {
-        let commands: Vec<&[u8]> = places.iter().map(|place| members[*place]).collect();
+    let part = |positions: Vec<usize>| {
+        let commands: Vec<&[u8]> = positions.iter().map(|position| members[*position]).collect();
         let command = match commands.as_slice() {
             [only] => only.to_vec(),
             _ => {
@@ -68,7 +68,7 @@ pub fn divide_group(command: &[u8]) -> Option<Vec<GroupPart>> {
                 command
             }
         };
-        GroupPart { command, places }
+        GroupPart { command, positions }
     };
     Some(entries.into_values().map(part).collect())
 }
@@ -82,12 +82,12 @@ mod tests {
     };
 
     /// Returns the positions of the commands in each entry.
-    fn divided(commands: &[Command<'_>]) -> Vec<Vec<usize>> {
+    fn partition(commands: &[Command<'_>]) -> Vec<Vec<usize>> {
         let encoded = commands.iter().map(|command| {
             let (mut plain, mut judged) = (Vec::new(), Vec::new());
             command.encode(&mut plain);
             // Every second command is in the form for checked permissions, as clients send them.
-            Command::RightsChecked { known: 7, by: None, command: &plain }.encode(&mut judged);
+            Command::AclChecked { known: 7, by: None, command: &plain }.encode(&mut judged);
             [plain, judged]
         });
         let encoded: Vec<[Vec<u8>; 2]> = encoded.collect();
@@ -96,13 +96,14 @@ mod tests {
         Command::Group(members.collect()).encode(&mut group);
         let Some(parts) = divide_group(&group) else { return vec![(0..commands.len()).collect()] };
         for part in &parts {
-            let expected = part.places.iter().map(|place| encoded[*place][place % 2].as_slice()).collect::<Vec<_>>();
+            let expected =
+                part.positions.iter().map(|position| encoded[*position][position % 2].as_slice()).collect::<Vec<_>>();
             match (Command::decode(&part.command).unwrap(), expected.as_slice()) {
                 (Command::Group(members), _) => assert_eq!(members, expected),
                 (_, only) => assert_eq!([part.command.as_slice()], only),
             }
         }
-        parts.into_iter().map(|part| part.places).collect()
+        parts.into_iter().map(|part| part.positions).collect()
     }
 
     #[test]
@@ -143,18 +144,18 @@ mod tests {
             (vec![mode.clone(), mode], &[&[0, 1]]),
         ];
         for (commands, expected) in table {
-            assert_eq!(divided(&commands), expected, "{commands:?}");
+            assert_eq!(partition(&commands), expected, "{commands:?}");
         }
     }
 
     #[test]
-    fn only_changes_of_clients_without_much_data_share_an_entry() {
+    fn only_small_client_writes_share_an_entry() {
         let encoded = |command: &Command<'_>| {
             let mut bytes = Vec::new();
             command.encode(&mut bytes);
             bytes
         };
-        let checked = |command: &[u8]| encoded(&Command::RightsChecked { known: 7, by: None, command });
+        let checked = |command: &[u8]| encoded(&Command::AclChecked { known: 7, by: None, command });
         let set = encoded(&Command::Kv(KvWrite::Set { key: b"a", value: b"v", flags: 0 }));
         let txn = encoded(&Command::Txn(vec![TxnOp::Get { key: b"a" }]));
         let mode = encoded(&Command::Acl(AclWrite::Mode(AclMode::On)));

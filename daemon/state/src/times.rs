@@ -56,7 +56,7 @@ fields!(Times { wall_ms, cluster_ms });
 
 impl Times {
     /// Returns the times after the next command: its wall clock, and a cluster clock that does not go back.
-    pub(crate) fn then(self, next: Times) -> Times {
+    pub(crate) fn advance(self, next: Times) -> Times {
         Times { wall_ms: next.wall_ms, cluster_ms: next.cluster_ms.max(self.cluster_ms) }
     }
 
@@ -90,6 +90,6 @@ mod tests {
     #[test]
     fn the_cluster_clock_does_not_go_back() {
         let (late, early) = (Times { wall_ms: 9, cluster_ms: 9 }, Times { wall_ms: 3, cluster_ms: 3 });
-        assert_eq!(late.then(early), Times { wall_ms: 3, cluster_ms: 9 });
+        assert_eq!(late.advance(early), Times { wall_ms: 3, cluster_ms: 9 });
     }
 }

@@ -35,7 +35,7 @@ impl Undo {
 
     /// Keeps a record that is about to be overwritten. A single step can write a large amount, because the session that it ends may hold
     /// any number of keys.
-    pub(crate) fn keep(&mut self, table: TableId, key: &[u8], old: Option<&[u8]>) -> Result<(), StateError> {
+    pub(crate) fn save(&mut self, table: TableId, key: &[u8], old: Option<&[u8]>) -> Result<(), StateError> {
         self.bytes += key.len() + old.map_or(0, <[u8]>::len);
         if self.bytes > UNDO_BYTES_MAX {
             return Err(StateError::TooMuchToUndo);
@@ -45,7 +45,7 @@ impl Undo {
     }
 
     /// Restores every record, and discards the changes that were recorded since the beginning.
-    pub(crate) fn put_back(
+    pub(crate) fn roll_back(
         self,
         tables: &Tables,
         txn: &mut WriteTxn<'_>,

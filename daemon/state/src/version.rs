@@ -5,7 +5,7 @@
 //! | 1 | everything that the first release wrote |
 //! | 2 | check points ([`crate::Command::CheckPoint`]), and a cluster version ([`crate::Command::Upgrade`]) |
 //! | 3 | the times of each command ([`crate::Times`]), locks, sessions, hosts, services and checks |
-//! | 4 | agents ([`crate::JoinRole::Agent`], [`crate::RemoveAgent`]), and the authors of changes ([`crate::By`]) |
+//! | 4 | agents ([`crate::JoinRole::Agent`], [`crate::RemoveAgent`]), and the authors of changes ([`crate::Attribution`]) |
 //!
 //! Since version 3 a node may keep its log in segment files, which no older binary can read. Messages between members follow the cluster
 //! version as well: since version 2 a leader may report that it is cut off.
@@ -42,7 +42,7 @@ pub const VERSION_OF_SESSIONS: u32 = 3;
 pub const VERSION_OF_AGENTS: u32 = 4;
 
 /// Returns a description of the features that this version enables; `None`: it is the first version, or this binary does not know it.
-pub fn version_brings(version: u32) -> Option<&'static str> {
+pub fn version_features(version: u32) -> Option<&'static str> {
     match version {
         VERSION_OF_CHECK_POINTS => Some(
             "the states of all nodes are compared, and a node whose state differs is fenced; a node whose leader has \

@@ -1,6 +1,6 @@
 //! The state of a running batch: the write transaction, the table indexes, and the changes.
 
-use crate::changes::Watched;
+use crate::changes::WatchKind;
 use crate::checksum::{Checksum, WriteTxn};
 use crate::fields::encoded;
 use crate::history_state::HistoryState;
@@ -66,7 +66,7 @@ impl<'s> Writes<'s> {
 
     /// Writes a record that consists of several parts.
     pub(crate) fn put(&mut self, table: TableId, key: &[u8], parts: &[&[u8]]) -> Result<(), StateError> {
-        self.keep(table, key)?;
+        self.save_for_undo(table, key)?;
         self.touch_host(table, key);
         self.tables.at(table).put_parts(&mut self.txn, key, parts)
     }
@@ -79,14 +79,14 @@ impl<'s> Writes<'s> {
         old: Checksum,
         parts: &[&[u8]],
     ) -> Result<(), StateError> {
-        self.keep(table, key)?;
+        self.save_for_undo(table, key)?;
         self.touch_host(table, key);
         self.tables.at(table).replace(&mut self.txn, key, old, parts)
     }
 
     /// Deletes a record. Returns whether it existed.
     pub(crate) fn delete(&mut self, table: TableId, key: &[u8]) -> Result<bool, StateError> {
-        self.keep(table, key)?;
+        self.save_for_undo(table, key)?;
         self.touch_host(table, key);
         self.tables.at(table).delete(&mut self.txn, key)
     }
@@ -96,7 +96,7 @@ impl<'s> Writes<'s> {
         if let Some(undo) = &mut self.undo {
             for record in self.tables.at(table).under(&self.txn, prefix)? {
                 let (key, value) = record?;
-                undo.keep(table, key, Some(value))?;
+                undo.save(table, key, Some(value))?;
             }
         }
         self.tables.at(table).delete_under(&mut self.txn, prefix)
@@ -108,7 +108,7 @@ impl<'s> Writes<'s> {
     }
 
     /// Keeps all writes since [`Writes::begin_undoable`].
-    pub(crate) fn keep_all(&mut self) {
+    pub(crate) fn end_undoable(&mut self) {
         self.undo = None;
     }
 
@@ -117,12 +117,12 @@ impl<'s> Writes<'s> {
         let Some(undo) = self.undo.take() else { return Ok(()) };
         (self.indexes, self.tombstone_count) = (undo.indexes, undo.tombstone_count);
         (self.history.usage, self.history.oldest_ms) = (undo.history, None);
-        undo.put_back(&self.tables, &mut self.txn, &mut self.changes)
+        undo.roll_back(&self.tables, &mut self.txn, &mut self.changes)
     }
 
-    fn keep(&mut self, table: TableId, key: &[u8]) -> Result<(), StateError> {
+    fn save_for_undo(&mut self, table: TableId, key: &[u8]) -> Result<(), StateError> {
         if let Some(undo) = &mut self.undo {
-            undo.keep(table, key, self.tables.at(table).get(&self.txn, key)?)?;
+            undo.save(table, key, self.tables.at(table).get(&self.txn, key)?)?;
         }
         Ok(())
     }
@@ -131,7 +131,7 @@ impl<'s> Writes<'s> {
     fn touch_host(&mut self, table: TableId, key: &[u8]) {
         if [NODES, SERVICES, CHECKS, AGENTS].contains(&table) {
             let host = key.split(|byte| *byte == 0).next().unwrap_or_default();
-            self.changes.rows.push((Watched::Hosts, host.into()));
+            self.changes.rows.push((WatchKind::Hosts, host.into()));
         }
     }
 

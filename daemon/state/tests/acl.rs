@@ -6,9 +6,9 @@ mod common;
 
 use common::TestStore;
 use konsul_state::{
-    AclBindTo, AclBinding, AclMethod, AclMode, AclPolicy, AclRole, AclToken, AclWrite, Command, EnableAcl, FormCluster,
-    Holder, Identities, Index, KvWrite, Level, MANAGEMENT, NodeIdentity, Outcome, Proposal, Resource, RightsChecked,
-    ServiceIdentity, VERSION_OF_SESSIONS, divide_group, is_unjudged,
+    AclBindTo, AclBinding, AclChecked, AclMethod, AclMode, AclPolicy, AclRole, AclToken, AclWrite, Command, EnableAcl,
+    FormCluster, Identities, Index, KvWrite, Level, MANAGEMENT, NodeIdentity, Outcome, Proposal, ResolvedToken,
+    Resource, ServiceIdentity, VERSION_OF_SESSIONS, divide_group, lacks_acl_check,
 };
 use std::cell::Cell;
 
@@ -45,19 +45,19 @@ impl Log {
         self.change(AclWrite::Token(AclToken { accessor: [id; 16], secret: [id; 32], ..token }));
     }
 
-    fn holder(&self, id: u8) -> Option<Holder> {
-        self.store.store.view().unwrap().acl_holder(Some(&[id; 32]), "dc1").unwrap()
+    fn holder(&self, id: u8) -> Option<ResolvedToken> {
+        self.store.store.view().unwrap().acl_resolve(Some(&[id; 32]), "dc1").unwrap()
     }
 
     fn allows(&self, id: u8, resource: Resource, name: &str, wanted: Level) -> bool {
-        self.holder(id).unwrap().rights.allows(resource, name.as_bytes(), wanted)
+        self.holder(id).unwrap().permissions.allows(resource, name.as_bytes(), wanted)
     }
 }
 
 const KEY: &str = "key_prefix \"app/\" { policy = \"write\" }";
 
 #[test]
-fn a_token_is_worth_its_policies_roles_and_identities() {
+fn a_token_has_the_permissions_of_its_policies_roles_and_identities() {
     use Level::{Read, Write};
     use Resource::{Acl, Key, Node, Service};
     let log = Log::new();
@@ -90,53 +90,53 @@ fn a_token_is_worth_its_policies_roles_and_identities() {
 }
 
 #[test]
-fn clients_without_a_token_have_the_rights_that_were_granted_to_them() {
+fn clients_without_a_token_have_the_anonymous_permissions() {
     let log = Log::new();
-    let anonymous = || log.store.store.view().unwrap().acl_holder(None, "dc1").unwrap().unwrap();
-    assert!(!anonymous().rights.allows(Resource::Node, b"", Level::Read));
+    let anonymous = || log.store.store.view().unwrap().acl_resolve(None, "dc1").unwrap().unwrap();
+    assert!(!anonymous().permissions.allows(Resource::Node, b"", Level::Read));
     log.policy(1, "node_prefix \"\" { policy = \"read\" }");
     let accessor = anonymous().accessor;
     log.change(AclWrite::Token(AclToken { accessor, policies: vec![[1; 16]], ..AclToken::default() }));
-    assert!(anonymous().rights.allows(Resource::Node, b"n1", Level::Read));
+    assert!(anonymous().permissions.allows(Resource::Node, b"n1", Level::Read));
     let deleted = log.apply(&Command::Acl(AclWrite::DeleteToken(accessor)));
     assert!(matches!(deleted, Outcome::Refused(_)), "{deleted:?}");
 }
 
 #[test]
-fn a_command_is_not_applied_after_rights_were_taken() {
+fn a_command_is_not_applied_after_permissions_were_revoked() {
     let log = Log::new();
     log.policy(1, KEY);
     log.token(1, AclToken { policies: vec![[1; 16]], ..AclToken::default() });
     let write = KvWrite::Set { key: b"app/a", value: b"v", flags: 0 };
-    let judged = |known: Index| {
+    let judged = |known_revocation: Index| {
         let mut command = Vec::new();
-        RightsChecked { known, by: None, proposal: &write }.encode(&mut command);
+        AclChecked { known_revocation, by: None, proposal: &write }.encode(&mut command);
         log.apply(&Command::decode(&command).unwrap())
     };
-    let known = log.store.store.view().unwrap().rights_taken().unwrap();
-    assert_eq!(judged(known), Outcome::Written(true));
+    let known_revocation = log.store.store.view().unwrap().revocation_index().unwrap();
+    assert_eq!(judged(known_revocation), Outcome::Written(true));
     log.token(2, AclToken::default());
-    assert_eq!(judged(known), Outcome::Written(true), "a new token takes nothing from anybody");
+    assert_eq!(judged(known_revocation), Outcome::Written(true), "a new token takes nothing from anybody");
     log.change(AclWrite::DeleteToken([2; 16]));
-    assert_eq!(judged(known), Outcome::Outdated);
-    let known = log.store.store.view().unwrap().rights_taken().unwrap();
-    assert_eq!(judged(known), Outcome::Written(true));
-    assert_eq!(<RightsChecked<'_, KvWrite<'_>> as Proposal>::outcome(Outcome::Outdated), Ok(None));
+    assert_eq!(judged(known_revocation), Outcome::Outdated);
+    let known_revocation = log.store.store.view().unwrap().revocation_index().unwrap();
+    assert_eq!(judged(known_revocation), Outcome::Written(true));
+    assert_eq!(<AclChecked<'_, KvWrite<'_>> as Proposal>::outcome(Outcome::Outdated), Ok(None));
 }
 
 #[test]
 fn a_command_is_not_applied_after_access_control_was_switched_on() {
     let log = Log::new();
     let write = KvWrite::Set { key: b"app/a", value: b"v", flags: 0 };
-    let known = log.store.store.view().unwrap().rights_taken().unwrap();
+    let known_revocation = log.store.store.view().unwrap().revocation_index().unwrap();
     let (mut judged, mut plain, mut group) = (Vec::new(), Vec::new(), Vec::new());
-    RightsChecked { known, by: None, proposal: &write }.encode(&mut judged);
+    AclChecked { known_revocation, by: None, proposal: &write }.encode(&mut judged);
     write.encode(&mut plain);
     assert_eq!(log.apply(&Command::decode(&judged).unwrap()), Outcome::Written(true));
     log.change(AclWrite::Mode(AclMode::Watch));
     assert_eq!(log.apply(&Command::decode(&judged).unwrap()), Outcome::Outdated);
     Command::Group(vec![&judged, &plain]).encode(&mut group);
-    assert_eq!([&judged, &plain, &group].map(|command| is_unjudged(command)), [false, true, true]);
+    assert_eq!([&judged, &plain, &group].map(|command| lacks_acl_check(command)), [false, true, true]);
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn access_control_begins_with_its_first_token() {
 }
 
 #[test]
-fn there_is_one_first_token_and_no_two_with_one_name_or_secret() {
+fn bootstrap_happens_once_and_names_and_secrets_are_unique() {
     let log = Log::new();
     let first = AclToken { accessor: [1; 16], secret: [1; 32], policies: vec![MANAGEMENT], ..AclToken::default() };
     assert_eq!(log.apply(&Command::Acl(AclWrite::Bootstrap(first.clone()))), Outcome::Written(true));
@@ -180,7 +180,7 @@ fn there_is_one_first_token_and_no_two_with_one_name_or_secret() {
 }
 
 #[test]
-fn the_tokens_of_a_login_method_end_with_it() {
+fn deleting_an_auth_method_deletes_its_tokens() {
     let log = Log::new();
     let binding = |id: u8, method| AclBinding { id: [id; 16], method, to: AclBindTo::Role, ..AclBinding::default() };
     let early = log.apply(&Command::Acl(AclWrite::Binding(binding(1, "nomad"))));
@@ -193,10 +193,10 @@ fn the_tokens_of_a_login_method_end_with_it() {
     log.token(1, AclToken { method: "nomad", ..AclToken::default() });
     log.token(2, AclToken { method: "other", ..AclToken::default() });
     log.token(3, AclToken::default());
-    let known = log.store.store.view().unwrap().rights_taken().unwrap();
+    let known = log.store.store.view().unwrap().revocation_index().unwrap();
     log.change(AclWrite::DeleteMethod("nomad"));
     let view = log.store.store.view().unwrap();
-    assert!(view.rights_taken().unwrap() > known);
+    assert!(view.revocation_index().unwrap() > known);
     assert_eq!([1, 2, 3].map(|id| log.holder(id).is_some()), [false, true, true]);
     assert_eq!(view.acl_bindings().unwrap().iter().map(|row| row.value.id[0]).collect::<Vec<_>>(), [2]);
     let late = log.apply(&Command::Acl(AclWrite::Token(AclToken { method: "nomad", ..AclToken::default() })));
@@ -209,12 +209,12 @@ fn the_tokens_of_a_login_method_end_with_it() {
 }
 
 #[test]
-fn tokens_whose_time_is_over_are_deleted_without_taking_rights() {
+fn deleting_expired_tokens_does_not_count_as_a_revocation() {
     let log = Log::new();
     for (id, expires_ms) in [(1, 0), (2, 100), (3, 101)] {
         log.token(id, AclToken { expires_ms, ..AclToken::default() });
     }
-    let taken = || log.store.store.view().unwrap().rights_taken().unwrap();
+    let taken = || log.store.store.view().unwrap().revocation_index().unwrap();
     let known = taken();
     assert_eq!(log.apply(&Command::Acl(AclWrite::DeleteExpired(100))), Outcome::Written(true));
     assert_eq!([1, 2, 3].map(|id| log.holder(id).is_some()), [true, false, true]);

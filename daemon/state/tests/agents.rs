@@ -10,7 +10,7 @@ use common::TestStore;
 use konsul_state::{
     CatalogWrite, Changes, Check, CheckReport, CheckStatus, Command, CreateJoinToken, HostRows,
     JOIN_TOKEN_UNTIL_REVOKED, JOIN_TOKEN_USES_ANY, JOIN_TOKEN_USES_MAX, JoinRole, JoinTokenRefusal, Node, Outcome,
-    Proposal, Registration, RemoveAgent, Service, UseJoinToken, VERSION_MIN, VERSION_OF_AGENTS, Watched,
+    Proposal, Registration, RemoveAgent, Service, UseJoinToken, VERSION_MIN, VERSION_OF_AGENTS, WatchKind,
 };
 use std::cell::Cell;
 
@@ -70,7 +70,7 @@ impl Log {
     }
 
     /// Returns the number of rows in the audit.
-    fn audited(&self) -> usize {
+    fn audit_len(&self) -> usize {
         self.store.store.view().unwrap().audit(None, 99).unwrap().len()
     }
 }
@@ -90,7 +90,7 @@ fn token(role: JoinRole, uses_max: u32) -> CreateJoinToken<'static> {
 
 /// Returns the hosts that a command changed.
 fn hosts(changes: &Changes) -> Vec<&[u8]> {
-    let hosts = changes.rows.iter().filter(|(watched, _)| *watched == Watched::Hosts);
+    let hosts = changes.rows.iter().filter(|(watched, _)| *watched == WatchKind::Hosts);
     let mut hosts: Vec<&[u8]> = hosts.map(|(_, name)| &**name).collect();
     hosts.dedup();
     hosts
@@ -99,11 +99,11 @@ fn hosts(changes: &Changes) -> Vec<&[u8]> {
 #[test]
 fn a_host_joins_as_an_agent_and_its_repeated_request_is_not_recorded() {
     let log = Log::new(JOIN_TOKEN_USES_ANY);
-    let before = log.audited();
+    let before = log.audit_len();
     for _ in 0..2 {
         assert_eq!(log.join("Web7", 1), Ok(JoinRole::Agent));
     }
-    assert_eq!(log.audited(), before + 1);
+    assert_eq!(log.audit_len(), before + 1);
     let view = log.store.store.view().unwrap();
     let host = view.agent_host("web7").unwrap().unwrap().value;
     assert_eq!((host.name, host.spki, host.from, host.token), ("Web7", [1; 32], "10.0.0.7 on n1", TOKEN));
@@ -152,7 +152,7 @@ fn a_token_for_one_host_does_not_admit_it_again_after_its_removal() {
 }
 
 #[test]
-fn a_host_keeps_the_mark_of_a_token_for_autoscaling_which_never_expires() {
+fn a_non_expiring_token_marks_its_hosts_as_autoscaled() {
     let log = Log::new(JOIN_TOKEN_USES_ANY);
     let id = *b"bbbbbbbb";
     let token =
@@ -167,7 +167,7 @@ fn a_host_keeps_the_mark_of_a_token_for_autoscaling_which_never_expires() {
 }
 
 #[test]
-fn only_tokens_for_agents_are_for_any_number_and_need_the_newer_version() {
+fn only_agent_tokens_allow_unlimited_uses_and_they_need_the_newer_version() {
     let log = Log::new(JOIN_TOKEN_USES_ANY);
     for (role, uses_max) in [(JoinRole::Voter, JOIN_TOKEN_USES_ANY), (JoinRole::Agent, JOIN_TOKEN_USES_MAX + 1)] {
         let create = CreateJoinToken { id: *b"bbbbbbbb", ..token(role, uses_max) };
@@ -186,7 +186,7 @@ fn a_change_of_a_host_is_reported_under_its_name() {
 }
 
 #[test]
-fn a_part_of_sent_rows_is_the_part_that_the_state_has() {
+fn a_subset_of_sent_rows_equals_the_subset_read_from_the_state() {
     let log = Log::new(JOIN_TOKEN_USES_ANY);
     log.register("web7");
     let sent = log.host("web7").encode();
@@ -209,7 +209,7 @@ fn a_part_of_sent_rows_is_the_part_that_the_state_has() {
 }
 
 #[test]
-fn changed_rows_complete_those_that_a_host_already_has() {
+fn changed_rows_are_merged_into_the_known_rows_of_a_host() {
     let log = Log::new(JOIN_TOKEN_USES_ANY);
     log.register("web7");
     let before = log.host("web7");

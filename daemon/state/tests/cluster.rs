@@ -24,7 +24,7 @@ fn create(id: [u8; 8], uses_max: u32, created_ms: u64, expires_ms: u64) -> Comma
     Command::CreateJoinToken(CreateJoinToken { id, key, role, uses_max, created_ms, expires_ms, by, from })
 }
 
-fn spend(id: [u8; 8], now_ms: u64, key: u8) -> Command<'static> {
+fn use_token(id: [u8; 8], now_ms: u64, key: u8) -> Command<'static> {
     Command::UseJoinToken(UseJoinToken { id, now_ms, name: "node", spki: [key; 32], from: "there" })
 }
 
@@ -90,7 +90,7 @@ fn model_step(
             (command, Some(Outcome::None), 1)
         }
         Step::Use { token, key } => {
-            let command = spend(numbered(token.into()), now, key);
+            let command = use_token(numbered(token.into()), now, key);
             let (result, rows) = match tokens.get_mut(&token) {
                 None => (Err(JoinTokenRefusal::Unknown), 1),
                 Some(t) if t.revoked => (Err(JoinTokenRefusal::Revoked), 1),
@@ -172,9 +172,9 @@ fn the_audit_keeps_its_newest_rows() {
 }
 
 #[test]
-fn commands_of_a_group_leave_their_rows_one_after_the_other() {
+fn commands_of_a_group_append_audit_rows_in_order() {
     let node = TestStore::new();
-    let members = [create(numbered(1), 1, 10, 20), Command::Audit(vec![EVENT; 2]), spend(numbered(1), 11, 1)];
+    let members = [create(numbered(1), 1, 10, 20), Command::Audit(vec![EVENT; 2]), use_token(numbered(1), 11, 1)];
     let members: Vec<Vec<u8>> = members.iter().map(encoded).collect();
     let group = Command::Group(members.iter().map(Vec::as_slice).collect());
     let expected = [Outcome::None, Outcome::None, Outcome::JoinTokenUsed(Ok(JoinRole::Voter))];
@@ -213,7 +213,7 @@ fn oversized_commands_are_refused_and_change_nothing() {
 }
 
 #[test]
-fn when_there_are_too_many_tokens_those_of_no_use_go_first() {
+fn unusable_tokens_are_evicted_first_at_the_limit() {
     let node = TestStore::new();
     for n in 0..JOIN_TOKENS_MAX {
         assert_eq!(node.apply(2 + n, &create(numbered(n), 1, 10, 1_000)).0, Outcome::None);
@@ -222,7 +222,7 @@ fn when_there_are_too_many_tokens_those_of_no_use_go_first() {
     let one_more = create(numbered(JOIN_TOKENS_MAX), 1, 20, 1_000);
     assert!(matches!(node.apply(index, &one_more).0, Outcome::Refused(_)));
     node.apply(index + 1, &revoke(numbered(3), 30));
-    node.apply(index + 2, &spend(numbered(4), 30, 1));
+    node.apply(index + 2, &use_token(numbered(4), 30, 1));
     assert_eq!(node.apply(index + 3, &one_more).0, Outcome::None);
     let view = node.store.view().unwrap();
     assert_eq!(u64::try_from(view.join_tokens().unwrap().len()).unwrap(), JOIN_TOKENS_MAX - 1);
@@ -232,7 +232,7 @@ fn when_there_are_too_many_tokens_those_of_no_use_go_first() {
 #[test]
 fn every_table_of_the_cluster_is_part_of_the_digest() {
     let node = TestStore::new();
-    node.apply(2, &Command::Admit(AdmitMember { wished: 1, name: "node" }));
+    node.apply(2, &Command::Admit(AdmitMember { requested_id: 1, name: "node" }));
     let commands = [
         create(numbered(1), 1, 10, 20),
         Command::Audit(vec![EVENT]),
@@ -251,7 +251,7 @@ fn every_table_of_the_cluster_is_part_of_the_digest() {
 fn a_store_of_a_version_without_these_tables_opens_and_accepts_writes() {
     let node = TestStore::new();
     let set = Command::Kv(KvWrite::Set { key: b"a", value: b"v", flags: 0 });
-    node.apply(2, &Command::Admit(AdmitMember { wished: 1, name: "node-1" }));
+    node.apply(2, &Command::Admit(AdmitMember { requested_id: 1, name: "node-1" }));
     node.apply(3, &set);
     let digest = node.store.view().unwrap().digest().unwrap();
 

@@ -10,7 +10,7 @@ use konsul_state::{
     Command, Deregistration, EVENTS_MAX, EndHolders, Event, ExpireSessions, FormCluster, HostRows, Index, KvWrite,
     Loader, LockWrite, Node, Outcome, PreparedQuery, PreparedQueryWrite, Proposal, Record, Registration, Restore,
     Service, Session, SessionChange, SessionEnd, SessionWrite, StagedEntry, StateError, Times, TxnFailure, TxnOp,
-    TxnResult, VERSION_OF_SESSIONS, View, Watched, divide_group, is_unjudged, stamp,
+    TxnResult, VERSION_OF_SESSIONS, View, WatchKind, divide_group, lacks_acl_check, stamp,
 };
 use std::cell::Cell;
 
@@ -92,7 +92,7 @@ fn web_on(name: &str) -> Registration<'_> {
     }
 }
 
-fn names(changes: &Changes, watched: Watched) -> Vec<String> {
+fn names(changes: &Changes, watched: WatchKind) -> Vec<String> {
     let mut names: Vec<String> = changes
         .rows
         .iter()
@@ -138,15 +138,15 @@ fn only_changes_of_a_service_raise_its_index() {
     let index = |name: &str| log.view().service_index(name).unwrap().get();
     let (web, db) = (index("web"), index("db"));
     let changes = log.report("n1", "http", CheckStatus::Warning);
-    assert_eq!(names(&changes, Watched::Checks), ["web"]);
+    assert_eq!(names(&changes, WatchKind::Checks), ["web"]);
     assert!(index("web") > web && index("db") == db);
     // A check of the host concerns every service on it.
     let changes = log.report("n1", "alive", CheckStatus::Critical);
-    assert_eq!(names(&changes, Watched::Checks), ["", "web"]);
+    assert_eq!(names(&changes, WatchKind::Checks), ["", "web"]);
     let changes =
         log.register(Registration { node: Node { address: "10.9.9.9", ..node("n2") }, ..Registration::default() });
     assert_eq!(
-        (names(&changes, Watched::Nodes), names(&changes, Watched::Services)),
+        (names(&changes, WatchKind::Nodes), names(&changes, WatchKind::Services)),
         (vec!["n2".into()], vec!["db".into()])
     );
     assert!(index("db") > db);
@@ -158,7 +158,7 @@ fn new_tags_of_a_service_are_a_change_of_its_checks() {
     log.register(web_on("n1"));
     let tagged = Service { tags: Some(vec!["v2"]), ..service("web", "web") };
     let changes = log.register(Registration { service: Some(tagged), checks: Vec::new(), ..web_on("n1") });
-    assert_eq!(names(&changes, Watched::Checks), ["web"]);
+    assert_eq!(names(&changes, WatchKind::Checks), ["web"]);
     assert_eq!(log.view().check("n1", "http").unwrap().unwrap().value.service_tags, Some(vec!["v2"]));
     assert_eq!(log.view().catalog_index(CatalogTable::Checks).unwrap().get(), log.index.get());
 }
@@ -187,7 +187,7 @@ fn the_index_of_a_service_that_is_gone_does_not_go_back() {
     };
     assert_eq!(gone("n1", "web").0, Outcome::Written(true));
     let (outcome, changes) = gone("n2", "web");
-    assert_eq!((outcome, names(&changes, Watched::Services)), (Outcome::Written(true), vec!["web".into()]));
+    assert_eq!((outcome, names(&changes, WatchKind::Services)), (Outcome::Written(true), vec!["web".into()]));
     assert_eq!(log.view().service_index("web").unwrap().get(), log.index.get());
     assert_eq!(log.view().service_index("never").unwrap().get(), log.index.get());
     assert_eq!(log.view().check("n2", "http").unwrap(), None);
@@ -377,7 +377,7 @@ fn a_restore_releases_every_lock_and_lowers_no_lock_index() {
 }
 
 #[test]
-fn the_holders_end_in_the_log_entry_of_the_restore_and_their_lock_delay_lasts() {
+fn a_restore_ends_lock_holders_in_the_same_entry_and_keeps_their_lock_delay() {
     let log = Log::new();
     two_sessions(&log, 5_000_000_000);
     log.lock("k", A);
@@ -386,7 +386,7 @@ fn the_holders_end_in_the_log_entry_of_the_restore_and_their_lock_delay_lasts() 
     let mut command = Vec::new();
     EndHolders { holders: &[A], step: &Restore::Commit { id, entries: 0 } }.encode(&mut command);
     assert!(divide_group(&command).is_none(), "no other command may come between");
-    assert!(!is_unjudged(&command), "a leader with access control accepts it");
+    assert!(!lacks_acl_check(&command), "a leader with access control accepts it");
     let (outcome, changes) = log.apply(&Command::decode(&command).unwrap());
     assert_eq!(EndHolders::outcome(outcome), Ok(0));
     assert_eq!(changes.sessions, [SessionChange::Ended { id: A, why: SessionEnd::Client }]);
@@ -407,7 +407,7 @@ fn records(view: &View) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
 }
 
 #[test]
-fn a_log_that_continues_at_a_higher_index_gives_no_lock_index_again() {
+fn no_lock_index_is_reused_after_an_index_jump() {
     let log = Log::new();
     two_sessions(&log, 0);
     for key in ["held", "gone"] {
@@ -437,7 +437,7 @@ fn a_log_that_continues_at_a_higher_index_gives_no_lock_index_again() {
 
 fn txn(log: &Log, ops: Vec<TxnOp<'_>>) -> Result<Vec<TxnResult>, Vec<TxnFailure>> {
     match log.apply(&Command::Txn(ops)).0 {
-        Outcome::Txn(answer) => answer,
+        Outcome::Txn(outcome) => outcome,
         other => panic!("{other:?}"),
     }
 }
@@ -507,7 +507,7 @@ fn a_transaction_that_changes_too_much_to_be_undone_changes_nothing() {
 }
 
 #[test]
-fn an_instance_is_as_its_worst_check_is_and_those_of_its_host_count() {
+fn an_instance_has_the_worst_status_of_its_own_and_its_hosts_checks() {
     let log = Log::new();
     log.register(web_on("N1"));
     log.register(web_on("n2"));
@@ -545,7 +545,7 @@ fn the_newest_events_are_kept_and_their_ids_lead_to_their_indexes() {
     for _ in 0..EVENTS_MAX + 2 {
         let event = Event { salt: [9; 8], name: "Deploy", payload: b"v2", ..Event::default() };
         let (outcome, changes) = log.apply(&Command::Event(event));
-        assert_eq!((outcome, names(&changes, Watched::Events)), (Outcome::None, vec!["deploy".to_owned()]));
+        assert_eq!((outcome, names(&changes, WatchKind::Events)), (Outcome::None, vec!["deploy".to_owned()]));
     }
     let view = log.view();
     let events = view.events().unwrap();

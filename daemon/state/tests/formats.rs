@@ -11,13 +11,13 @@ mod records;
 
 use common::{TestStore, encoded};
 use konsul_state::{
-    AclBindTo, AclBinding, AclMethod, AclMode, AclPolicy, AclRole, AclToken, AclWrite, AdmitMember, AuditEvent, Author,
-    Behavior, By, CatalogOp, CatalogRow, CatalogVerb, CatalogWrite, Check, CheckPoint, CheckReport, CheckStatus,
-    Command, CreateJoinToken, Deregistration, Event, ForgetAudit, ForgetHistory, FormCluster, Identities, Index,
-    JoinRole, JoinTokenRefusal, Keep, KvBatch, KvWrite, LockWrite, MANAGEMENT, Node, NodeIdentity, Origin, Outcome,
-    PreparedQuery, PreparedQueryWrite, Reader, Registration, RemoveAgent, Restore, RetireMember, RevokeJoinToken,
-    Service, ServiceIdentity, Session, SessionWrite, StagedEntry, TxnEntry, TxnFailure, TxnOp, TxnResult,
-    UpgradeCluster, UseJoinToken, WriteRecord, Writer,
+    AclBindTo, AclBinding, AclMethod, AclMode, AclPolicy, AclRole, AclToken, AclWrite, AdmitMember, Attribution,
+    AuditEvent, Author, Behavior, CatalogOp, CatalogRow, CatalogVerb, CatalogWrite, Check, CheckPoint, CheckReport,
+    CheckStatus, Command, CreateJoinToken, Deregistration, Event, ForgetHistory, FormCluster, Identities, Index,
+    JoinRole, JoinTokenRefusal, KeepHistory, KvBatch, KvWrite, LockWrite, MANAGEMENT, Node, NodeIdentity, Origin,
+    Outcome, PreparedQuery, PreparedQueryWrite, PruneAudit, Reader, Registration, RemoveAgent, Restore, RetireMember,
+    RevokeJoinToken, Service, ServiceIdentity, Session, SessionWrite, StagedEntry, TxnEntry, TxnFailure, TxnOp,
+    TxnResult, UpgradeCluster, UseJoinToken, WriteRecord, Writer,
 };
 use mangled::survive;
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
         ("batch-each", Command::Batch(KvBatch { atomic: false, ops: Vec::new() })),
         ("form", Command::Form(FormCluster { cluster_id: ID, version: 1 })),
         ("form-at", Command::Form(FormCluster { cluster_id: ID, version: 2 })),
-        ("admit", Command::Admit(AdmitMember { wished: 7, name: "node-é" })),
+        ("admit", Command::Admit(AdmitMember { requested_id: 7, name: "node-é" })),
         ("restore-begin", Command::Restore(Restore::Begin { id: ID })),
         (
             "restore-stage",
@@ -114,7 +114,7 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
             }),
         ),
         ("agent-remove", Command::RemoveAgent(RemoveAgent { name: "web7", now_ms: 300, by: "alice", from: "h" })),
-        ("forget-audit", Command::ForgetAudit(ForgetAudit { before_ms: 300 })),
+        ("forget-audit", Command::PruneAudit(PruneAudit { before_ms: 300 })),
         ("acl-mode", Command::Acl(AclWrite::Mode(AclMode::Watch))),
         ("acl-hosts-only", Command::Acl(AclWrite::HostsOnly(true))),
         ("acl-key-list", Command::Acl(AclWrite::KeyList(true))),
@@ -130,10 +130,10 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
         ("acl-delete-method", Command::Acl(AclWrite::DeleteMethod("nomad"))),
         ("acl-delete-binding", Command::Acl(AclWrite::DeleteBinding(ID))),
         ("acl-delete-expired", Command::Acl(AclWrite::DeleteExpired(300))),
-        ("judged", Command::RightsChecked { known: 300, by: None, command: b"\x01\x10" }),
-        ("judged-by", judged(Author::Token(ID), Keep::Required)),
-        ("judged-by-node", judged(Author::Node("web7"), Keep::Usual)),
-        ("judged-by-user", judged(Author::User(300), Keep::Nothing)),
+        ("judged", Command::AclChecked { known: 300, by: None, command: b"\x01\x10" }),
+        ("judged-by", acl_checked(Author::Token(ID), KeepHistory::Required)),
+        ("judged-by-node", acl_checked(Author::Node("web7"), KeepHistory::Usual)),
+        ("judged-by-user", acl_checked(Author::User(300), KeepHistory::Nothing)),
         ("forget-history", FORGET_HISTORY),
         (
             "txn-of-all",
@@ -151,8 +151,8 @@ fn commands() -> Vec<(&'static str, Command<'static>)> {
     ]
 }
 
-fn judged(author: Author<'static>, keep: Keep) -> Command<'static> {
-    Command::RightsChecked { known: 300, by: Some(By { author, keep }), command: b"\x01\x10" }
+fn acl_checked(author: Author<'static>, keep: KeepHistory) -> Command<'static> {
+    Command::AclChecked { known: 300, by: Some(Attribution { author, keep }), command: b"\x01\x10" }
 }
 
 const FORGET_HISTORY: Command<'_> =

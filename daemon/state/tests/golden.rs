@@ -11,7 +11,7 @@ use common::{TestStore, encoded, list};
 use konsul_state::{
     AdmitMember, AuditEvent, AuditId, AuditRow, Changes, CheckPoint, Command, CreateJoinToken, Entry, FormCluster,
     JoinRole, JoinToken, KvBatch, KvWrite, ListLimit, Outcome, Restore, RetireMember, RevokeJoinToken, StagedEntry,
-    TxnAnswer, TxnOp, TxnResult, UpgradeCluster, UseJoinToken, View, WriteRecord,
+    TxnOp, TxnOutcome, TxnResult, UpgradeCluster, UseJoinToken, View, WriteRecord,
 };
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -110,7 +110,7 @@ fn command(line: &'static str) -> Option<Command<'static>> {
         }
         ["check", "point"] => Command::CheckPoint(CheckPoint),
         ["upgrade", "to", version] => Command::Upgrade(UpgradeCluster { to: version.parse().unwrap() }),
-        ["admit", name, "as", wished] => Command::Admit(AdmitMember { wished: number(wished), name }),
+        ["admit", name, "as", wished] => Command::Admit(AdmitMember { requested_id: number(wished), name }),
         ["restore", "begin", i] => Command::Restore(Restore::Begin { id: id(i) }),
         ["restore", "stage", i, key, value, "created", created] => {
             let (key, value, create_index) = (word(key), word(value), number(created));
@@ -132,14 +132,14 @@ fn command(line: &'static str) -> Option<Command<'static>> {
     })
 }
 
-fn txn_lines(answer: &TxnAnswer) -> String {
+fn txn_lines(outcome: &TxnOutcome) -> String {
     let entry = |result: &TxnResult| {
         let TxnResult::Key(e) = result else { return format!("{result:?}") };
         let key = String::from_utf8_lossy(&e.key);
         let value = e.value.as_ref().map_or_else(|| "-".into(), |v| format!("{:?}", String::from_utf8_lossy(v)));
         format!("{key} value {value} flags {} created {} modified {}", e.flags, e.create_index, e.modify_index)
     };
-    match answer {
+    match outcome {
         Ok(entries) if entries.is_empty() => "done, no results".to_owned(),
         Ok(entries) => entries.iter().map(entry).collect::<Vec<_>>().join("\n"),
         Err(failures) => failures.iter().map(|f| format!("op {}: {}", f.op, f.what)).collect::<Vec<_>>().join("\n"),
@@ -179,7 +179,7 @@ fn entry_line(e: &Entry<'_>) -> String {
     format!("{key} value {value:?} flags {} created {} modified {}\n", e.flags, e.create_index, e.modify_index)
 }
 
-fn question(node: &TestStore, line: &'static str) -> String {
+fn query(node: &TestStore, line: &'static str) -> String {
     let view = node.store.view().unwrap();
     if let Some(ops) = line.strip_prefix("read:") {
         let ops: Vec<_> = split(ops).iter().map(|op| txn_op(op)).collect();
@@ -200,11 +200,11 @@ fn question(node: &TestStore, line: &'static str) -> String {
             let names: String = keys.keys.iter().map(|k| String::from_utf8_lossy(k) + "\n").collect();
             format!("{names}index {}", keys.index)
         }
-        _ => cluster_question(&view, words.as_slice()).unwrap_or_else(|| panic!("unknown line {line:?}")),
+        _ => cluster_query(&view, words.as_slice()).unwrap_or_else(|| panic!("unknown line {line:?}")),
     }
 }
 
-fn cluster_question(view: &View, words: &[&str]) -> Option<String> {
+fn cluster_query(view: &View, words: &[&str]) -> Option<String> {
     let rows = |rows: Vec<AuditRow<'_>>| rows.iter().map(audit_line).collect::<String>();
     Some(match *words {
         ["tokens"] => view.join_tokens().unwrap().iter().map(token_line).collect(),
@@ -251,15 +251,15 @@ fn play(script: &'static str) -> String {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let answer = match command(line) {
+        let reply = match command(line) {
             Some(command) => {
                 index += 1;
                 let (outcome, changes) = node.apply(index, &command);
                 format!("{}\nindex {index}, {}", outcome_lines(&outcome), changed(&changes))
             }
-            None => question(&node, line),
+            None => query(&node, line),
         };
-        answer.lines().for_each(|line| writeln!(out, "  {line}").unwrap());
+        reply.lines().for_each(|line| writeln!(out, "  {line}").unwrap());
     }
     out
 }

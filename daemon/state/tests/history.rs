@@ -6,9 +6,9 @@ mod common;
 
 use common::{TestStore, encoded};
 use konsul_state::{
-    Author, Behavior, By, CatalogWrite, ChangeKind, Command, Digest, ForgetHistory, FormCluster, Index, Keep, KvWrite,
-    LockWrite, Node, Outcome, Proposal, Registration, Restore, RightsChecked, Session, SessionWrite, StagedEntry,
-    Times, TxnOp, UpgradeCluster, VERSION_OF_AGENTS, VERSION_OF_SESSIONS, stamp,
+    AclChecked, Attribution, Author, Behavior, CatalogWrite, ChangeKind, Command, Digest, ForgetHistory, FormCluster,
+    Index, KeepHistory, KvWrite, LockWrite, Node, Outcome, Proposal, Registration, Restore, Session, SessionWrite,
+    StagedEntry, Times, TxnOp, UpgradeCluster, VERSION_OF_AGENTS, VERSION_OF_SESSIONS, stamp,
 };
 use std::cell::{Cell, RefCell};
 
@@ -44,24 +44,25 @@ impl Log {
         outcome
     }
 
-    fn propose<P: Proposal>(&self, author: Author<'_>, keep: Keep, proposal: &P) -> Outcome {
+    fn propose<P: Proposal>(&self, author: Author<'_>, keep: KeepHistory, proposal: &P) -> Outcome {
         let mut command = Vec::new();
-        RightsChecked { known: Index::new(u64::MAX), by: Some(By { author, keep }), proposal }.encode(&mut command);
+        AclChecked { known_revocation: Index::new(u64::MAX), by: Some(Attribution { author, keep }), proposal }
+            .encode(&mut command);
         self.apply(&command)
     }
 
     fn set(&self, author: Author<'_>, key: &str, value: &[u8]) {
         let set = KvWrite::Set { key: key.as_bytes(), value, flags: 0 };
-        assert_eq!(self.propose(author, Keep::Usual, &set), Outcome::Written(true));
+        assert_eq!(self.propose(author, KeepHistory::Usual, &set), Outcome::Written(true));
     }
 
     fn delete(&self, author: Author<'_>, key: &str) {
         let delete = KvWrite::Delete { key: key.as_bytes() };
-        assert_eq!(self.propose(author, Keep::Usual, &delete), Outcome::Written(true));
+        assert_eq!(self.propose(author, KeepHistory::Usual, &delete), Outcome::Written(true));
     }
 
     fn forget(&self, path: &str, is_tree: bool, keeps: Option<bool>) {
-        while self.propose(ALICE, Keep::Usual, &ForgetHistory { path: path.as_bytes(), is_tree, keeps })
+        while self.propose(ALICE, KeepHistory::Usual, &ForgetHistory { path: path.as_bytes(), is_tree, keeps })
             == Outcome::Written(true)
         {}
     }
@@ -79,7 +80,7 @@ impl Log {
     }
 
     /// Returns the number of kept changes of all keys.
-    fn kept(&self) -> usize {
+    fn change_count(&self) -> usize {
         self.store.store.view().unwrap().kv_changes(None).unwrap().count()
     }
 
@@ -93,7 +94,7 @@ fn ended(kind: ChangeKind, value: &str) -> (ChangeKind, Option<String>) {
 }
 
 #[test]
-fn a_change_has_its_author_and_the_value_that_it_ended() {
+fn a_change_records_its_author_and_the_previous_value() {
     let log = Log::new(VERSION_OF_AGENTS);
     log.set(ALICE, "a", b"1");
     log.wait(5_000);
@@ -112,7 +113,7 @@ fn a_change_has_its_author_and_the_value_that_it_ended() {
 }
 
 #[test]
-fn changes_by_one_author_within_a_minute_are_one() {
+fn changes_by_one_author_within_a_minute_are_coalesced() {
     let log = Log::new(VERSION_OF_AGENTS);
     log.set(ALICE, "a", b"old");
     for n in 0..10_u8 {
@@ -133,7 +134,7 @@ fn a_key_that_its_author_creates_and_deletes_within_a_minute_leaves_nothing() {
     let log = Log::new(VERSION_OF_AGENTS);
     log.set(ALICE, "a", b"1");
     log.delete(ALICE, "a");
-    assert_eq!((log.history("a"), log.kept()), (Vec::new(), 0));
+    assert_eq!((log.history("a"), log.change_count()), (Vec::new(), 0));
     log.set(ALICE, "a", b"1");
     log.delete(BOB, "a");
     assert_eq!(log.history("a")[0], ended(ChangeKind::Deleted, "1"));
@@ -147,21 +148,21 @@ fn a_transaction_that_deletes_and_creates_a_key_changes_it() {
         TxnOp::Write(KvWrite::Delete { key: b"a" }),
         TxnOp::Write(KvWrite::Set { key: b"a", value: b"2", flags: 0 }),
     ];
-    log.propose(BOB, Keep::Usual, &ops);
+    log.propose(BOB, KeepHistory::Usual, &ops);
     assert_eq!(log.history("a"), [ended(ChangeKind::Changed, "1"), (ChangeKind::Created, None)]);
     log.delete(BOB, "a");
     assert_eq!(log.history("a")[0], ended(ChangeKind::Deleted, "1"));
 }
 
 #[test]
-fn a_transaction_that_fails_keeps_nothing() {
+fn a_failed_transaction_records_no_history() {
     let log = Log::new(VERSION_OF_AGENTS);
     log.set(ALICE, "a", b"1");
-    let before = log.kept();
+    let before = log.change_count();
     let lock = LockWrite { acquire: true, key: b"b", value: b"", flags: 0, session: [9; 16] };
     let ops = vec![TxnOp::Write(KvWrite::Set { key: b"a", value: b"2", flags: 0 }), TxnOp::Lock(lock)];
-    assert!(matches!(log.propose(BOB, Keep::Usual, &ops), Outcome::Txn(Err(_))));
-    assert_eq!((log.kept(), log.history("a")), (before, vec![(ChangeKind::Created, None)]));
+    assert!(matches!(log.propose(BOB, KeepHistory::Usual, &ops), Outcome::Txn(Err(_))));
+    assert_eq!((log.change_count(), log.history("a")), (before, vec![(ChangeKind::Created, None)]));
 }
 
 #[test]
@@ -173,7 +174,7 @@ fn a_lock_changes_neither_time_nor_author_of_a_value() {
     let session = Session { id: [9; 16], node: "n1", behavior: Behavior::Release, ..Session::default() };
     log.apply(&encoded(&Command::Session(SessionWrite::Create(session))));
     let lock = LockWrite { acquire: true, key: b"a", value: b"1", flags: 0, session: [9; 16] };
-    assert_eq!(log.propose(BOB, Keep::Usual, &lock), Outcome::Written(true));
+    assert_eq!(log.propose(BOB, KeepHistory::Usual, &lock), Outcome::Written(true));
     log.apply(&encoded(&Command::Session(SessionWrite::End { id: [9; 16], is_expired: true })));
     let view = log.store.store.view().unwrap();
     assert!(view.kv_get(b"a").unwrap().1 > Index::new(2));
@@ -198,7 +199,7 @@ fn a_restore_is_the_author_of_the_values_that_it_writes() {
 }
 
 #[test]
-fn a_key_has_ten_changes_and_they_last_thirty_days() {
+fn a_key_retains_ten_changes_for_thirty_days() {
     let log = Log::new(VERSION_OF_AGENTS);
     for n in 0..15_u8 {
         log.set(if n % 2 == 0 { ALICE } else { BOB }, "a", &[b'a' + n]);
@@ -214,11 +215,11 @@ fn a_key_has_ten_changes_and_they_last_thirty_days() {
     log.wait(1);
     log.set(ALICE, "b", b"1");
     assert_eq!(log.history("a"), [(ChangeKind::Changed, None)], "the current value still has its author");
-    assert_eq!(log.kept(), 1);
+    assert_eq!(log.change_count(), 1);
 }
 
 #[test]
-fn the_oldest_changes_make_room_for_new_ones() {
+fn the_oldest_changes_are_evicted_for_new_ones() {
     let log = Log::new(VERSION_OF_AGENTS);
     let value = vec![b'v'; 1 << 20];
     for n in 0..300_u32 {
@@ -255,25 +256,25 @@ fn a_deletion_is_kept_whole_or_not_at_all() {
             let keys: Vec<String> = (first..count.min(first + 1_000)).map(|n| format!("{prefix}{n:05}")).collect();
             let ops = keys.iter().map(|key| TxnOp::Write(KvWrite::Set { key: key.as_bytes(), value: b"v", flags: 0 }));
             // Parts of a large change do not use the history.
-            log.propose(ALICE, Keep::Nothing, &ops.collect::<Vec<_>>());
+            log.propose(ALICE, KeepHistory::Nothing, &ops.collect::<Vec<_>>());
         }
     };
     fill("few/", 6_000);
     fill("many/", 6_000);
     let delete = |prefix: &'static [u8], keep| log.propose(BOB, keep, &KvWrite::DeleteTree { prefix });
-    assert_eq!(delete(b"few/", Keep::Usual), Outcome::Written(true));
-    assert_eq!(log.kept(), 6_000);
-    let refused = delete(b"many/", Keep::Required);
+    assert_eq!(delete(b"few/", KeepHistory::Usual), Outcome::Written(true));
+    assert_eq!(log.change_count(), 6_000);
+    let refused = delete(b"many/", KeepHistory::Required);
     assert_eq!(refused, Outcome::Written(true), "half of the units are reserved for it");
-    assert_eq!(log.kept(), 12_000);
+    assert_eq!(log.change_count(), 12_000);
     fill("more/", 9_000);
-    assert!(matches!(delete(b"more/", Keep::Required), Outcome::Refused(_)));
-    assert_eq!(delete(b"more/", Keep::Usual), Outcome::Written(true));
-    assert_eq!(log.kept(), 12_000);
+    assert!(matches!(delete(b"more/", KeepHistory::Required), Outcome::Refused(_)));
+    assert_eq!(delete(b"more/", KeepHistory::Usual), Outcome::Written(true));
+    assert_eq!(log.change_count(), 12_000);
     log.wait(100_000);
     fill("more/", 9_000);
-    assert_eq!(delete(b"more/", Keep::Required), Outcome::Written(true));
-    assert_eq!(log.kept(), 21_000);
+    assert_eq!(delete(b"more/", KeepHistory::Required), Outcome::Written(true));
+    assert_eq!(log.change_count(), 21_000);
 }
 
 #[test]
@@ -283,25 +284,25 @@ fn a_deleted_tree_is_kept_whole_even_if_its_author_has_just_written_it() {
     log.set(ALICE, "app/old", b"2");
     log.set(ALICE, "app/new", b"3");
     let delete = KvWrite::DeleteTree { prefix: b"app/" };
-    assert_eq!(log.propose(ALICE, Keep::Usual, &delete), Outcome::Written(true));
+    assert_eq!(log.propose(ALICE, KeepHistory::Usual, &delete), Outcome::Written(true));
     assert_eq!(log.history("app/old")[0], ended(ChangeKind::Deleted, "2"));
     assert_eq!(log.history("app/new"), [ended(ChangeKind::Deleted, "3"), (ChangeKind::Created, None)]);
 
-    let kept = log.kept();
+    let kept = log.change_count();
     let ops = vec![TxnOp::Write(KvWrite::Set { key: b"app/new", value: b"4", flags: 0 }), TxnOp::Write(delete)];
-    log.propose(ALICE, Keep::Usual, &ops);
-    assert_eq!(log.kept(), kept, "a transaction that creates and deletes a key does not change it");
+    log.propose(ALICE, KeepHistory::Usual, &ops);
+    assert_eq!(log.change_count(), kept, "a transaction that creates and deletes a key does not change it");
 }
 
 #[test]
-fn a_write_that_can_be_undone_is_kept_within_a_minute_or_refused() {
+fn an_undoable_write_is_recorded_without_coalescing_or_refused() {
     let log = Log::new(VERSION_OF_AGENTS);
     log.set(ALICE, "a", b"1");
     let set = |value| KvWrite::Set { key: b"a", value, flags: 0 };
-    assert_eq!(log.propose(ALICE, Keep::Required, &set(b"2")), Outcome::Written(true));
+    assert_eq!(log.propose(ALICE, KeepHistory::Required, &set(b"2")), Outcome::Written(true));
     assert_eq!(log.history("a")[0], ended(ChangeKind::Changed, "1"));
     log.forget("a", false, Some(false));
-    assert!(matches!(log.propose(ALICE, Keep::Required, &set(b"3")), Outcome::Refused(_)));
+    assert!(matches!(log.propose(ALICE, KeepHistory::Required, &set(b"3")), Outcome::Refused(_)));
     assert_eq!(log.store.store.view().unwrap().kv_get(b"a").unwrap().0.unwrap().value, b"2");
 }
 
@@ -318,7 +319,7 @@ fn forgetting_removes_old_values_and_prevents_new_ones() {
     log.forget("vault/", true, Some(false));
     log.set(ALICE, "vault/a", b"newer");
     assert_eq!(log.history("vault/a"), [(ChangeKind::Changed, None)]);
-    assert_eq!((log.history("other").len(), log.kept()), (2, 2));
+    assert_eq!((log.history("other").len(), log.change_count()), (2, 2));
     let view = log.store.store.view().unwrap();
     let exclusions = [&b"vault/a"[..], b"vault"].map(|key| view.kv_exclusion(key, false).unwrap());
     assert_eq!(exclusions, [Some(&b"vault/"[..]), None]);
@@ -345,12 +346,12 @@ fn keeping_old_values_again_removes_none_and_ends_all_exclusions_below_the_prefi
 }
 
 #[test]
-fn an_older_cluster_version_keeps_nothing() {
+fn an_older_cluster_version_records_no_history() {
     let log = Log::new(VERSION_OF_SESSIONS);
     let set = |value| encoded(&Command::Kv(KvWrite::Set { key: b"a", value, flags: 0 }));
     log.apply(&set(b"1"));
     log.apply(&set(b"2"));
-    assert_eq!((log.kept(), log.history("a")), (0, vec![(ChangeKind::Changed, None)]));
+    assert_eq!((log.change_count(), log.history("a")), (0, vec![(ChangeKind::Changed, None)]));
     log.apply(&encoded(&Command::Upgrade(UpgradeCluster { to: VERSION_OF_AGENTS })));
     log.set(ALICE, "a", b"3");
     let view = log.store.store.view().unwrap();
@@ -359,14 +360,14 @@ fn an_older_cluster_version_keeps_nothing() {
 }
 
 #[test]
-fn two_nodes_keep_the_same_whatever_they_apply_together() {
+fn the_history_is_independent_of_apply_batching() {
     let log = Log::new(VERSION_OF_AGENTS);
     for n in 0..200_u32 {
         log.wait(u64::from(n % 7) * 20_000);
         let author = if n % 3 == 0 { ALICE } else { BOB };
         log.set(author, &format!("a/{}", n % 5), format!("{n}").as_bytes());
         if n % 11 == 0 {
-            log.propose(author, Keep::Usual, &KvWrite::DeleteTree { prefix: b"a/" });
+            log.propose(author, KeepHistory::Usual, &KvWrite::DeleteTree { prefix: b"a/" });
         }
         if n % 50 == 0 {
             log.wait(20 * DAY_MS);
@@ -378,6 +379,6 @@ fn two_nodes_keep_the_same_whatever_they_apply_together() {
         batch.replay(Index::new(index), entry).unwrap();
     }
     batch.commit().unwrap();
-    assert!(log.kept() > 5, "{} changes are kept", log.kept());
+    assert!(log.change_count() > 5, "{} changes are kept", log.change_count());
     assert_eq!(other.store.view().unwrap().digest().unwrap(), log.digest());
 }

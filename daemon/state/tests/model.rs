@@ -6,8 +6,8 @@ mod common;
 
 use common::{TestStore, encoded, list};
 use konsul_state::{
-    AdmitMember, Changes, Command, Index, KvBatch, KvWrite, ListIndex, ListLimit, Listed, Loader, Outcome, Restore,
-    StagedEntry, StateError, TxnAnswer, TxnEntry, TxnFailure, TxnOp, TxnResult, View,
+    AdmitMember, Changes, Command, EntryList, Index, KvBatch, KvWrite, ListIndex, ListLimit, Loader, Outcome, Restore,
+    StagedEntry, StateError, TxnEntry, TxnFailure, TxnOp, TxnOutcome, TxnResult, View,
 };
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ const KEYS: [&str; 8] = ["a", "a/", "a/b", "a/b/c", "a/b/d", "ab", "b", "b\u{7f}
 const PREFIXES: [&str; 9] = ["", "a", "a/", "a/b", "a/b/", "a/b/c", "b", "b\u{7f}", "zz"];
 
 #[derive(Debug, Clone)]
-enum At {
+enum CasIndex {
     Zero,
     Current,
     Stale,
@@ -26,9 +26,9 @@ enum At {
 #[derive(Debug, Clone)]
 enum Write {
     Set(&'static str, u8, u64),
-    Cas(&'static str, u8, At),
+    Cas(&'static str, u8, CasIndex),
     Delete(&'static str),
-    DeleteCas(&'static str, At),
+    DeleteCas(&'static str, CasIndex),
     DeleteTree(&'static str),
 }
 
@@ -37,7 +37,7 @@ enum Op {
     Write(Write),
     Get(&'static str),
     GetTree(&'static str),
-    CheckIndex(&'static str, At),
+    CheckIndex(&'static str, CasIndex),
     CheckNotExists(&'static str),
 }
 
@@ -58,16 +58,16 @@ fn prefix() -> impl Strategy<Value = &'static str> {
     prop::sample::select(&PREFIXES[..])
 }
 
-fn at() -> impl Strategy<Value = At> {
-    prop_oneof![1 => Just(At::Zero), 3 => Just(At::Current), 1 => Just(At::Stale)]
+fn cas_index() -> impl Strategy<Value = CasIndex> {
+    prop_oneof![1 => Just(CasIndex::Zero), 3 => Just(CasIndex::Current), 1 => Just(CasIndex::Stale)]
 }
 
 fn write() -> impl Strategy<Value = Write> {
     prop_oneof![
         4 => (key(), 0..3u8, 0..2u64).prop_map(|(k, v, f)| Write::Set(k, v, f)),
-        2 => (key(), 0..3u8, at()).prop_map(|(k, v, at)| Write::Cas(k, v, at)),
+        2 => (key(), 0..3u8, cas_index()).prop_map(|(k, v, at)| Write::Cas(k, v, at)),
         2 => key().prop_map(Write::Delete),
-        1 => (key(), at()).prop_map(|(k, at)| Write::DeleteCas(k, at)),
+        1 => (key(), cas_index()).prop_map(|(k, at)| Write::DeleteCas(k, at)),
         1 => prefix().prop_map(Write::DeleteTree),
     ]
 }
@@ -77,7 +77,7 @@ fn op() -> impl Strategy<Value = Op> {
         5 => write().prop_map(Op::Write),
         1 => key().prop_map(Op::Get),
         1 => prefix().prop_map(Op::GetTree),
-        1 => (key(), at()).prop_map(|(k, at)| Op::CheckIndex(k, at)),
+        1 => (key(), cas_index()).prop_map(|(k, at)| Op::CheckIndex(k, at)),
         1 => key().prop_map(Op::CheckNotExists),
     ]
 }
@@ -105,19 +105,19 @@ struct Model {
     entries: BTreeMap<Vec<u8>, Entry>,
     nodes: Vec<u64>,
     /// The index of the newest change of any entry.
-    table: u64,
+    table_index: u64,
 }
 
 impl Model {
-    fn modify(&self, key: &[u8]) -> u64 {
+    fn modify_index(&self, key: &[u8]) -> u64 {
         self.entries.get(key).map_or(0, |e| e.modify)
     }
 
-    fn index(&self, key: &str, at: &At) -> u64 {
+    fn index(&self, key: &str, at: &CasIndex) -> u64 {
         match at {
-            At::Zero => 0,
-            At::Current => self.modify(key.as_bytes()),
-            At::Stale => 1_000_000,
+            CasIndex::Zero => 0,
+            CasIndex::Current => self.modify_index(key.as_bytes()),
+            CasIndex::Stale => 1_000_000,
         }
     }
 
@@ -125,14 +125,14 @@ impl Model {
         match *write {
             KvWrite::Set { key, value, flags } => self.set(index, key, value, flags),
             KvWrite::Cas { key, value, flags, index: expected } => {
-                if self.modify(key) != expected {
+                if self.modify_index(key) != expected {
                     return false;
                 }
                 self.set(index, key, value, flags);
             }
             KvWrite::Delete { key } => self.retain(index, |k| k != key),
             KvWrite::DeleteCas { key, index: expected } => {
-                if self.entries.contains_key(key) && self.modify(key) != expected {
+                if self.entries.contains_key(key) && self.modify_index(key) != expected {
                     return false;
                 }
                 self.retain(index, |k| k != key);
@@ -149,18 +149,18 @@ impl Model {
         }
         let create = old.map_or(index, |e| e.create);
         self.entries.insert(key.to_vec(), Entry { value: value.to_vec(), flags, create, modify: index });
-        self.table = index;
+        self.table_index = index;
     }
 
     fn retain(&mut self, index: u64, keep: impl Fn(&[u8]) -> bool) {
         let before = self.entries.len();
         self.entries.retain(|key, _| keep(key));
         if self.entries.len() != before {
-            self.table = index;
+            self.table_index = index;
         }
     }
 
-    fn answer(&self, key: &[u8], with_value: bool) -> TxnResult {
+    fn txn_result(&self, key: &[u8], with_value: bool) -> TxnResult {
         let e = &self.entries[key];
         TxnResult::Key(TxnEntry {
             key: key.to_vec(),
@@ -173,7 +173,7 @@ impl Model {
         })
     }
 
-    fn txn(&mut self, index: u64, ops: &[TxnOp<'_>]) -> TxnAnswer {
+    fn txn(&mut self, index: u64, ops: &[TxnOp<'_>]) -> TxnOutcome {
         let before = self.clone();
         let (mut entries, mut failures) = (Vec::new(), Vec::new());
         for (n, op) in (0..).zip(ops) {
@@ -193,8 +193,8 @@ impl Model {
             TxnOp::Write(write) => {
                 let held = self.write(index, &write);
                 match write {
-                    KvWrite::Set { key, .. } => entries.push(self.answer(key, false)),
-                    KvWrite::Cas { key, .. } if held => entries.push(self.answer(key, false)),
+                    KvWrite::Set { key, .. } => entries.push(self.txn_result(key, false)),
+                    KvWrite::Cas { key, .. } if held => entries.push(self.txn_result(key, false)),
                     KvWrite::Cas { key, .. } => {
                         return Some(format!("failed to set key \"{}\", index is stale", text(key)));
                     }
@@ -206,19 +206,19 @@ impl Model {
                 None
             }
             TxnOp::Get { key } if self.entries.contains_key(key) => {
-                entries.push(self.answer(key, true));
+                entries.push(self.txn_result(key, true));
                 None
             }
             TxnOp::Get { key } => Some(format!("key \"{}\" doesn't exist", text(key))),
             TxnOp::GetTree { prefix } => {
                 let keys = self.entries.keys().filter(|k| k.starts_with(prefix));
-                entries.extend(keys.map(|k| self.answer(k, true)));
+                entries.extend(keys.map(|k| self.txn_result(k, true)));
                 None
             }
-            TxnOp::CheckIndex { key, index: expected } => match self.modify(key) {
+            TxnOp::CheckIndex { key, index: expected } => match self.modify_index(key) {
                 0 => Some(format!("failed to check index, key \"{}\" doesn't exist", text(key))),
                 found if found == expected => {
-                    entries.push(self.answer(key, false));
+                    entries.push(self.txn_result(key, false));
                     None
                 }
                 found => Some(format!(
@@ -251,7 +251,7 @@ impl Model {
             modify: index,
         };
         self.entries = staged.iter().map(|(key, e)| (key.to_vec(), entry(e))).collect();
-        self.table = index;
+        self.table_index = index;
     }
 
     fn admit(&mut self, index: u64, wished: u64) -> u64 {
@@ -263,12 +263,12 @@ impl Model {
 }
 
 /// The data that readers saw at one point in time: the content and the index of each key and prefix.
-struct Seen {
+struct Observation {
     keys: Vec<(Option<Entry>, u64)>,
     lists: Vec<(BTreeMap<Vec<u8>, Entry>, u64)>,
 }
 
-fn seen(view: &View) -> Seen {
+fn observe(view: &View) -> Observation {
     let entry = |e: &konsul_state::Entry<'_>| Entry {
         value: e.value.to_vec(),
         flags: e.flags,
@@ -287,11 +287,11 @@ fn seen(view: &View) -> Seen {
         assert!(keys.keys.iter().copied().eq(listed.entries.iter().map(|e| e.key)));
         (listed.entries.iter().map(|e| (e.key.to_vec(), entry(e))).collect(), listed.index.get())
     };
-    Seen { keys: KEYS.iter().map(get).collect(), lists: PREFIXES.iter().map(list).collect() }
+    Observation { keys: KEYS.iter().map(get).collect(), lists: PREFIXES.iter().map(list).collect() }
 }
 
 /// Checks that a list that is read in pieces is equal to a list that is read at once.
-fn check_pieces(view: &View, prefix: &[u8], listed: &Listed<'_>) {
+fn check_pieces(view: &View, prefix: &[u8], listed: &EntryList<'_>) {
     let mut steps = ListIndex::of(prefix);
     let index = (1..).find_map(|_| steps.step(view, 2).unwrap()).unwrap();
     assert_eq!((index, steps.is_empty()), (listed.index, listed.entries.is_empty()), "list {prefix:?}");
@@ -319,7 +319,7 @@ fn check_pieces(view: &View, prefix: &[u8], listed: &Listed<'_>) {
 }
 
 /// Checks the properties that blocking queries need: an index never decreases, and changed content has a higher index.
-fn check_indexes(before: &Seen, after: &Seen, changes: &Changes) {
+fn check_indexes(before: &Observation, after: &Observation, changes: &Changes) {
     for (key, (old, new)) in KEYS.iter().zip(before.keys.iter().zip(&after.keys)) {
         assert!(new.1 >= old.1, "the index of key {key} went from {} to {}", old.1, new.1);
         assert!(new.1 > old.1 || new.0 == old.0, "key {key} changed under the same index {}", old.1);
@@ -336,17 +336,17 @@ fn check_indexes(before: &Seen, after: &Seen, changes: &Changes) {
     }
 }
 
-fn check_content(model: &Model, after: &Seen) {
+fn check_content(model: &Model, after: &Observation) {
     for (key, (found, index)) in KEYS.iter().zip(&after.keys) {
         let expected = model.entries.get(key.as_bytes());
         assert_eq!(found.as_ref(), expected);
-        assert_eq!(*index, expected.map_or(model.table, |e| e.modify).max(1), "index of key {key}");
+        assert_eq!(*index, expected.map_or(model.table_index, |e| e.modify).max(1), "index of key {key}");
     }
     for (prefix, (found, index)) in PREFIXES.iter().zip(&after.lists) {
         let under = model.entries.iter().filter(|(k, _)| k.starts_with(prefix.as_bytes()));
         assert!(found.iter().eq(under.clone()), "list {prefix:?}");
         let newest = under.map(|(_, e)| e.modify).max().unwrap_or(0);
-        assert!((newest..=model.table.max(1)).contains(index), "index {index} of list {prefix:?}");
+        assert!((newest..=model.table_index.max(1)).contains(index), "index {index} of list {prefix:?}");
     }
 }
 
@@ -379,13 +379,13 @@ struct Run {
     model: Model,
     index: u64,
     log: Vec<(u64, Vec<u8>)>,
-    seen: Seen,
+    seen: Observation,
 }
 
 impl Run {
     fn new() -> Run {
         let node = TestStore::new();
-        let seen = seen(&node.store.view().unwrap());
+        let seen = observe(&node.store.view().unwrap());
         Run {
             node,
             model: Model::default(),
@@ -428,7 +428,7 @@ impl Run {
         let expected = expected(&mut self.model, self.index);
         let (outcome, changes) = self.node.apply(self.index, command);
         assert_eq!(outcome, expected);
-        let now = seen(&self.node.store.view().unwrap());
+        let now = observe(&self.node.store.view().unwrap());
         check_content(&self.model, &now);
         check_indexes(&self.seen, &now, &changes);
         if matches!(command, Command::Kv(_)) {
@@ -458,7 +458,7 @@ impl Run {
             }
             Step::Restore(entries) => self.restore(entries),
             Step::Admit(wished) => {
-                let command = Command::Admit(AdmitMember { wished: *wished, name: "node" });
+                let command = Command::Admit(AdmitMember { requested_id: *wished, name: "node" });
                 self.apply(&command, |m, i| Outcome::Admitted { node_id: m.admit(i, *wished) });
             }
         }

@@ -231,7 +231,7 @@ fn a_restored_entry_keeps_its_flags_and_gets_the_next_lock_index() {
 }
 
 #[test]
-fn each_entry_under_a_prefix_comes_once_and_in_order_until_somebody_has_enough() {
+fn a_prefix_scan_visits_each_entry_once_in_order_until_the_caller_stops() {
     let node = TestStore::new();
     for (index, key) in [(2, "b/2"), (3, "a"), (4, "b/1"), (5, "c")] {
         node.apply(index, &Command::Kv(set(key.as_bytes(), b"v")));
@@ -281,9 +281,9 @@ fn a_large_restore_is_copied_whole_and_in_order() {
 fn a_node_id_is_granted_once() {
     let node = TestStore::new();
     let mut index = 1;
-    let mut admit = |wished| {
+    let mut admit = |requested_id| {
         index += 1;
-        node.apply(index, &Command::Admit(AdmitMember { wished, name: "n" })).0
+        node.apply(index, &Command::Admit(AdmitMember { requested_id, name: "n" })).0
     };
     assert_eq!(admit(1), Outcome::Admitted { node_id: 1 });
     assert_eq!(admit(1), Outcome::Admitted { node_id: 4 });
@@ -323,18 +323,18 @@ fn a_newer_cluster_version_stops_the_node_before_anything_is_applied() {
     for unknown in [newer.as_slice(), &[1, 99], &[9, 1]] {
         let mut batch = node.store.batch().unwrap();
         let error = batch.apply(Index::new(2), unknown).unwrap_err();
-        assert!(error.is_of_a_newer_version(), "{error}");
+        assert!(error.needs_newer_binary(), "{error}");
         drop(batch);
     }
     let mut batch = node.store.batch().unwrap();
     let damaged = batch.apply(Index::new(2), &[1, 1, 1]).unwrap_err();
-    assert!(!damaged.is_of_a_newer_version(), "{damaged}");
+    assert!(!damaged.needs_newer_binary(), "{damaged}");
     drop(batch);
     assert_eq!(node.store.view().unwrap().digest().unwrap(), before);
 }
 
 #[test]
-fn only_a_check_point_command_counts_as_one() {
+fn only_the_check_point_command_marks_a_check_point() {
     let node = TestStore::new();
     let mut batch = node.store.batch().unwrap();
     let point = encoded(&Command::CheckPoint(CheckPoint));
@@ -346,7 +346,7 @@ fn only_a_check_point_command_counts_as_one() {
 }
 
 #[test]
-fn a_read_only_transaction_answers_from_one_moment_and_writes_nothing() {
+fn a_read_only_transaction_reads_one_view_and_writes_nothing() {
     let node = TestStore::new();
     node.apply(2, &Command::Kv(set(b"a", b"v")));
     let view = node.store.view().unwrap();
@@ -524,10 +524,10 @@ fn results_beyond_the_limit_are_not_collected_and_the_transaction_is_applied_all
     let keys = || (0..9).map(|n| format!("t/{n}"));
     let ops = vec![TxnOp::GetTree { prefix: b"t/" }, TxnOp::Write(set(b"a", b"1")), TxnOp::Get { key: b"a" }];
     let command = Command::Txn(ops.clone());
-    let (asked, replayed) = (filled(keys(), &value), filled(keys(), &value));
-    let foreseen = asked.store.view().unwrap().txn_result_bytes(&ops, TXN_RESULT_BYTES_MAX).unwrap();
+    let (requested, replayed) = (filled(keys(), &value), filled(keys(), &value));
+    let foreseen = requested.store.view().unwrap().txn_result_bytes(&ops, TXN_RESULT_BYTES_MAX).unwrap();
     assert!(foreseen > TXN_RESULT_BYTES_MAX, "{foreseen}");
-    let (outcome, changes) = asked.apply(3, &command);
+    let (outcome, changes) = requested.apply(3, &command);
     assert!(matches!(&outcome, Outcome::Refused(why) if why.contains("was applied")), "{outcome:?}");
     assert_eq!(changes.keys, [(*b"a").into()]);
     let mut batch = replayed.store.batch().unwrap();
@@ -535,10 +535,10 @@ fn results_beyond_the_limit_are_not_collected_and_the_transaction_is_applied_all
     assert_eq!(batch.result_bytes(), 0);
     batch.commit().unwrap();
     let digest = |node: &TestStore| node.store.view().unwrap().digest().unwrap();
-    assert_eq!(digest(&asked), digest(&replayed));
+    assert_eq!(digest(&requested), digest(&replayed));
     // In a group the limit applies to all members together.
     let small = encoded(&Command::Txn(vec![TxnOp::Get { key: b"t/0" }]));
-    let mut batch = asked.store.batch().unwrap();
+    let mut batch = requested.store.batch().unwrap();
     let Outcome::Group(members) = batch.apply(Index::new(4), &encoded(&Command::Group(vec![&small; 70]))).unwrap()
     else {
         panic!("no group");

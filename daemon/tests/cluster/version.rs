@@ -25,7 +25,7 @@ fn append(node: &Node, command: &'static [u8]) {
         prezero_bytes: 0,
         tail_bytes_max: 1 << 20,
         payload_bytes_max: 1 << 20,
-        witnesses: Vec::new(),
+        held_fds: Vec::new(),
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     runtime.block_on(async {

@@ -229,7 +229,7 @@ fn the_key_of_an_agent_is_refused_where_members_connect() {
     let chain = vec![params.self_signed(&key).unwrap().into()];
     let roots = IdentityFiles::in_data_dir(&server.data_dir).load().unwrap().unwrap().roots;
     let material =
-        Material { chain, key: PrivateKeyDer::Pkcs8(key.serialize_der().into()), roots, bridges: Vec::new() };
+        Material { chain, key: PrivateKeyDer::Pkcs8(key.serialize_der().into()), roots, cross_signed: Vec::new() };
     // This client does not offer the protocol of agents.
     let called = call(Tls::of(&material, TlsVersion::V1_3).unwrap(), &agent.name, 2, server);
     assert!(called.is_err(), "{called:?}");

@@ -127,7 +127,7 @@ impl Attacker {
             hosts: Vec::new(),
         };
         let certificate = ca.issue(&csr, &subject, Term { now_ms, life: LONG * 100 }).unwrap();
-        let material = Material { chain: vec![certificate], key: key.into(), roots, bridges: Vec::new() };
+        let material = Material { chain: vec![certificate], key: key.into(), roots, cross_signed: Vec::new() };
         Transport::Tls(Tls::of(&material, TlsVersion::V1_3).unwrap())
     }
 

@@ -5,7 +5,7 @@ use crate::support::ctl::konsulctl;
 use crate::support::members::wait_audited;
 use crate::support::wait::so;
 use crate::support::{Cluster, Http, Node, wait_until};
-use konsul_api::archive::{OfflineRestoreAnswer, VerifyAnswer};
+use konsul_api::archive::{OfflineRestoreResponse, VerifyResponse};
 use konsul_api::epoch::recoveries;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -181,7 +181,7 @@ fn all_hosts_are_lost_and_the_cluster_continues_from_an_encrypted_archive_beyond
     assert_eq!(saved["encrypted"], true);
     let encrypted = std::fs::read(cluster.dir.join("b.kbs.age")).unwrap();
     assert!(!encrypted.windows(8).any(|bytes| bytes == b"KNSLARCH"), "it is in the clear");
-    let verified: VerifyAnswer = ctl(&cluster, "snapshot verify b.kbs.age --identity key.txt");
+    let verified: VerifyResponse = ctl(&cluster, "snapshot verify b.kbs.age --identity key.txt");
     assert_eq!(verified.digest, saved["digest"]);
     let before = export(all[0], "kept/");
     put(all[0], "later/than", "the archive");
@@ -191,7 +191,7 @@ fn all_hosts_are_lost_and_the_cluster_continues_from_an_encrypted_archive_beyond
     cluster.nodes.iter().for_each(Node::wipe);
     let config = all[0].config.to_str().unwrap();
     let line = format!("snapshot restore b.kbs.age --empty-host --identity key.txt --config {config}");
-    let restored: OfflineRestoreAnswer = ctl(&cluster, &line);
+    let restored: OfflineRestoreResponse = ctl(&cluster, &line);
     assert_eq!((&restored.cluster_id, recoveries(restored.epoch)), (&cluster_id, 1));
     cluster.nodes.iter().for_each(Node::start);
     let status = cluster.wait_healthy();

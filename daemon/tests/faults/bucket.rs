@@ -7,7 +7,7 @@ use crate::moto::Moto;
 use crate::support::archives::export;
 use crate::support::ctl::konsulctl;
 use crate::support::{Cluster, Node};
-use konsul_api::archive::{OfflineRestoreAnswer, VerifyAnswer};
+use konsul_api::archive::{OfflineRestoreResponse, VerifyResponse};
 use rand::{Rng, SeedableRng};
 use serde::Deserialize;
 use serde_json::Value;
@@ -122,7 +122,7 @@ fn all_hosts_are_lost_and_the_cluster_is_restored_from_an_encrypted_archive_in_a
     let config = last.config.to_str().unwrap();
     let moment = format!("{WHERE} --to-index {}", entry[0]["ModifyIndex"]);
     let line = format!("snapshot restore {moment} --empty-host --identity key.txt --config {config}");
-    let restored: OfflineRestoreAnswer = bucket.ctl(last, &line);
+    let restored: OfflineRestoreResponse = bucket.ctl(last, &line);
     assert_eq!(restored.cluster_id, cluster_id);
     bucket.cluster.nodes.iter().for_each(Node::start);
     bucket.cluster.wait_healthy();
@@ -166,7 +166,7 @@ fn archives_of_any_size_are_kept_in_a_bucket_and_thinned_out() {
     let saved: Value = bucket.ctl(node, &format!("snapshot save --to {WHERE}"));
     let file = saved["file"].as_str().unwrap();
     assert!(saved["bytes"].as_u64().unwrap() > 32 << 20, "{saved}");
-    let verified: VerifyAnswer = bucket.ctl(node, &format!("snapshot verify {file}"));
+    let verified: VerifyResponse = bucket.ctl(node, &format!("snapshot verify {file}"));
     assert_eq!(saved["digest"].as_str(), Some(verified.digest.as_str()));
 
     assert!(node.client().put("later", "", b"value").unwrap().is_true());

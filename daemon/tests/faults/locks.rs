@@ -4,7 +4,7 @@
 use crate::support::wait::{so, wait_beyond};
 use crate::support::{Cluster, Http, Node, Options, Timing, net, skip, wait_until};
 use konsul_api::session::{SessionCreated, SessionPage};
-use konsul_api::txn::TxnAnswer;
+use konsul_api::txn::TxnResponse;
 use serde_json::json;
 use std::fs;
 use std::net::SocketAddr;
@@ -146,7 +146,7 @@ impl Client {
         if status == 409 && String::from_utf8_lossy(&body).contains("invalid session") {
             self.session.clear();
         }
-        let answer: TxnAnswer = serde_json::from_slice(&body).ok()?;
+        let answer: TxnResponse = serde_json::from_slice(&body).ok()?;
         Some(answer.results?.first()?.kv.lock_index)
     }
 }

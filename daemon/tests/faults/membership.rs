@@ -7,7 +7,7 @@ use crate::support::node::own_program;
 use crate::support::wait::so;
 use crate::support::{Cluster, Node, Options, Reply, Writers, check_writes, wait_until};
 use bytes::Bytes;
-use konsul_api::cluster::{ClusterStatus, ErrorAnswer, MembershipAnswer};
+use konsul_api::cluster::{ClusterStatus, ErrorResponse, MembershipResponse};
 use konsuld::peer::CallError;
 use konsuld::tls::{Tls, TlsConfig, TlsVersion};
 use std::fs;
@@ -27,14 +27,14 @@ pub(crate) fn ask(node: &Node, what: &str, body: &str) -> Reply {
     node.client().request("POST", &format!("/v1/cluster/{what}"), body.as_bytes()).unwrap()
 }
 
-fn done(reply: &Reply) -> MembershipAnswer {
+fn done(reply: &Reply) -> MembershipResponse {
     assert_eq!(reply.status, 200, "{reply}");
     reply.json()
 }
 
 fn why(reply: &Reply, status: u16) -> String {
     assert_eq!(reply.status, status, "{reply}");
-    let answer: ErrorAnswer = reply.json();
+    let answer: ErrorResponse = reply.json();
     answer.error
 }
 

@@ -2,7 +2,7 @@
 
 use crate::support::cluster::Entry;
 use crate::support::{Cluster, Node, Options, Reply, konsulctl};
-use konsul_api::join_token::JoinTokenAnswer;
+use konsul_api::join_token::JoinTokenResponse;
 use std::thread;
 
 /// Requests that a cluster with access control refuses without a token.
@@ -24,7 +24,7 @@ fn done(reply: Reply) -> Reply {
 fn join(node: &Node, by: &Node, root: &str, lines: &[&str]) -> Vec<Reply> {
     node.start();
     node.wait_waiting();
-    let token: JoinTokenAnswer = done(ask(by, root, "POST /v1/cluster/join-token", "{}")).json();
+    let token: JoinTokenResponse = done(ask(by, root, "POST /v1/cluster/join-token", "{}")).json();
     thread::scope(|scope| {
         let asking = lines.iter().map(|line| {
             let (method, path) = line.split_once(' ').unwrap();

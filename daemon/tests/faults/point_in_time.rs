@@ -3,7 +3,7 @@
 use crate::support::ctl::konsulctl as program;
 use crate::support::wait::so;
 use crate::support::{Cluster, Http, Node, konsulctl, wait_until};
-use konsul_api::archive::ArchiveFacts;
+use konsul_api::archive::ArchiveInfo;
 use konsul_api::time::rfc3339;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -72,7 +72,7 @@ fn wait_archive(place: &Path, part: &str) {
     wait_until("an archive", || so(names(place).iter().any(is_it), String::new()));
 }
 
-fn archive(node: &Node) -> ArchiveFacts {
+fn archive(node: &Node) -> ArchiveInfo {
     let reply = node.client().get("/v1/cluster/archive").unwrap();
     serde_json::from_str(reply.header("X-Konsul-Archive").unwrap()).unwrap()
 }

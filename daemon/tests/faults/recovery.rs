@@ -3,10 +3,10 @@
 use crate::support::ctl::konsulctl;
 use crate::support::wait::so;
 use crate::support::{Cluster, Http, Node, Options, Timing, net, skip, wait_until};
-use konsul_api::cluster::EnteredAnswer;
+use konsul_api::cluster::JoinedResponse;
 use konsul_api::epoch::recoveries;
-use konsul_api::join_token::JoinTokenAnswer;
-use konsul_api::recover::{RecoverAnswer, RecoverPlan, StoppedNode};
+use konsul_api::join_token::JoinTokenResponse;
+use konsul_api::recover::{RecoverPlan, RecoverResponse, StoppedNode};
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -67,7 +67,7 @@ fn lock(node: &Node) -> u64 {
 }
 
 /// Creates a plan from this node's data alone, and makes the node the only voter.
-fn recover(cluster: &Cluster, survivor: &Node) -> RecoverAnswer {
+fn recover(cluster: &Cluster, survivor: &Node) -> RecoverResponse {
     let plan_file = cluster.dir.join("plan.json");
     let plan: RecoverPlan = done(&["recover", "plan", path(&survivor.data_dir), "--json"]);
     assert_eq!((plan.survivor.name.as_str(), plan.majority, plan.missing.len()), (survivor.name.as_str(), 2, 2));
@@ -77,7 +77,7 @@ fn recover(cluster: &Cluster, survivor: &Node) -> RecoverAnswer {
     let would: RecoverPlan = done(&["recover", "apply", "--plan", plan, "--config", config, "--dry-run", "--json"]);
     assert_eq!(would.survivor.epoch, 0);
     let began = Instant::now();
-    let recovered: RecoverAnswer = done(&["recover", "apply", "--plan", plan, "--config", config, "--yes", "--json"]);
+    let recovered: RecoverResponse = done(&["recover", "apply", "--plan", plan, "--config", config, "--yes", "--json"]);
     assert_eq!((recoveries(recovered.epoch), recovered.node_id), (1, would.survivor.node_id));
     survivor.start();
     let mut client = Http::with_timeout(survivor.http, SHORT);
@@ -229,10 +229,10 @@ fn post<T: serde::de::DeserializeOwned>(node: &Node, path: &str, body: &str) -> 
 /// Lets the other nodes join with tokens of the first one.
 fn join(first: &Node, others: &[Node]) {
     for node in others {
-        let token: JoinTokenAnswer = post(first, "/v1/cluster/join-token", "{}");
+        let token: JoinTokenResponse = post(first, "/v1/cluster/join-token", "{}");
         let via = format!("{}:8300", first.http.ip());
         let body = format!("{{\"token\":\"{}\",\"via\":[\"{via}\"]}}", token.token);
-        let _: EnteredAnswer = post(node, "/v1/cluster/join", &body);
+        let _: JoinedResponse = post(node, "/v1/cluster/join", &body);
     }
 }
 
@@ -242,7 +242,7 @@ fn a_cluster_with_an_authority_of_its_own_continues_and_refuses_its_old_certific
     let [survivor, others @ ..] = cluster.nodes.as_slice() else { panic!("three nodes") };
     cluster.nodes.iter().for_each(entered);
     cluster.nodes.iter().for_each(Node::start);
-    let _: EnteredAnswer = post(survivor, "/v1/cluster/init", "");
+    let _: JoinedResponse = post(survivor, "/v1/cluster/init", "");
     join(survivor, others);
     cluster.wait_healthy();
     (0..50).for_each(|n| put(&cluster.nodes[0], &format!("kept/{n}"), "v"));

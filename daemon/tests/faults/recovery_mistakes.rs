@@ -6,7 +6,7 @@ use crate::support::ctl::konsulctl as program;
 use crate::support::members::wait_audited;
 use crate::support::wait::so;
 use crate::support::{Cluster, Node, Options, ask, entered, konsulctl, mount, skip, wait_until};
-use konsul_api::archive::ArchiveFacts;
+use konsul_api::archive::ArchiveInfo;
 use konsul_api::problems::Problems;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -346,7 +346,7 @@ fn a_restore_follows_one_side(cluster: &Cluster, sides: [(&Node, &str); 2]) {
     }
     konsulctl::done(node, &format!("snapshot prune {place} --keep-last 1"));
     for (saved, (_, color)) in saved.iter().zip(sides) {
-        let ArchiveFacts { epoch, index, .. } = serde_json::from_str(saved).unwrap();
+        let ArchiveInfo { epoch, index, .. } = serde_json::from_str(saved).unwrap();
         let line = format!("snapshot get {place} color --at-index {index} --of-epoch {epoch}");
         assert_eq!(konsulctl::done(node, &line), color);
     }

@@ -2,7 +2,7 @@
 
 use crate::support::archives::{archive, restore};
 use crate::support::{Cluster, Node, konsulctl};
-use konsul_api::archive::RestoreAnswer;
+use konsul_api::archive::RestoreResponse;
 use konsul_api::session::SessionCreated;
 use serde_json::{Value, json};
 
@@ -42,7 +42,7 @@ fn a_restore_ends_the_holders_of_locks_and_brings_back_no_key_without_its_holder
     let (holder, waiting) = (session(node, "release"), session(node, "release"));
     assert!(lock(node, "job", &holder) && !lock(node, "job", &waiting));
 
-    let counts = |answer: &RestoreAnswer| (answer.archive.keys, answer.keys, answer.keys_left_out);
+    let counts = |answer: &RestoreResponse| (answer.archive.keys, answer.keys, answer.keys_left_out);
     assert_eq!(facts.keys, 2);
     assert_eq!(counts(&restore(node, "?dry-run", &bytes)), (2, 1, 1));
     assert!(lock(node, "job", &holder), "a dry run ends no session");

@@ -48,7 +48,7 @@ async fn three_nodes_become_a_cluster_with_one_token_and_no_file_copied() {
     wait_for("n3 votes", || n1.voters() == 3).await;
     for node in [&n1, &n2, &n3] {
         assert!(writes(node, b"x").await);
-        let own = node.authority.tls().own().unwrap().certified.unwrap();
+        let own = node.authority.tls().own_cert().unwrap().certified.unwrap();
         assert_eq!(own.member.unwrap().node_id, node.id());
     }
     wait_for("every voter can sign", || {
@@ -127,7 +127,7 @@ async fn a_node_that_is_too_old_learns_which_version_is_needed_and_its_token_sta
         .await;
     let token = n1.token(1, HOUR).await;
     let dir = TempDir::new().unwrap();
-    let old = Applicant { understands: SupportedVersions::UNSAID, ..stranger("n2", &dir) };
+    let old = Applicant { understands: SupportedVersions::LEGACY, ..stranger("n2", &dir) };
     let (code, why) = refused(&token, &n1, &old).await;
     let needed = format!("the cluster is at version {}", SupportedVersions::OWN.newest);
     assert!(code == RefusalCode::Version && why.contains(&needed) && why.contains("install konsuld"), "{why}");
@@ -164,8 +164,8 @@ async fn a_recorded_request_is_refused_on_another_connection() {
         b"something else".to_vec()
     };
     enrol(&n1.rpc, &trust, record, HOUR).await.unwrap();
-    let answer = |enrolled: konsuld::peer::Enrolled| {
-        let envelope = Envelope::decode(&enrolled.answer).unwrap();
+    let answer = |enrolled: konsuld::peer::EnrolResponse| {
+        let envelope = Envelope::decode(&enrolled.payload).unwrap();
         EnrolAnswer::decode(envelope.body).unwrap()
     };
     let replayed = answer(enrol(&n1.rpc, &trust, |_| recorded.clone(), HOUR).await.unwrap());

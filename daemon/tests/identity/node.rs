@@ -16,7 +16,9 @@ use konsuld::cluster::token::{self, Purpose, Token};
 use konsuld::issuer::Issuer;
 use konsuld::leader::{self, LeaderDeps};
 use konsuld::metrics::Metrics;
-use konsuld::peer::{Known, LeaderStanding, Limits, LocalIdentity, PeerHandler, PeerIdentity, Pool, Transport, serve};
+use konsuld::peer::{
+    Limits, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity, Pool, QuorumStatus, Transport, serve,
+};
 use konsuld::raft::{AutopilotConfig, Consensus, Parts, RaftConfig, RequestingMember, SupportedVersions};
 use konsuld::raft_types::{
     AppendEntriesRequest, AppendEntriesResponse, NodeInfo, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
@@ -67,14 +69,16 @@ impl PeerHandler for Handler {
         self.local.clone()
     }
 
-    fn known(&self, node_id: u64) -> Known {
-        self.consensus.member(node_id).map_or(Known::Stranger, |member| Known::Member { name: member.info.name })
+    fn id_status(&self, node_id: u64) -> NodeIdStatus {
+        self.consensus
+            .member(node_id)
+            .map_or(NodeIdStatus::Unknown, |member| NodeIdStatus::Member { name: member.info.name })
     }
 
     async fn append(
         &self,
         request: AppendEntriesRequest,
-        leader: LeaderStanding,
+        leader: QuorumStatus,
     ) -> Result<AppendEntriesResponse, String> {
         self.consensus.server().append(request, leader).await
     }
@@ -100,8 +104,8 @@ impl PeerHandler for Handler {
     }
 
     async fn forward(&self, from: PeerIdentity, request: Bytes) -> Bytes {
-        let asker = RequestingMember { node_id: from.node_id, name: from.name, vouched: from.vouched };
-        self.consensus.server().answer(asker, request, Some(&self.authority)).await
+        let asker = RequestingMember { node_id: from.node_id, name: from.name, is_id_certified: from.is_id_certified };
+        self.consensus.server().respond(asker, request, Some(&self.authority)).await
     }
 
     async fn join(&self, _from: PeerIdentity, _request: Bytes) -> Bytes {
@@ -112,7 +116,7 @@ impl PeerHandler for Handler {
         self.enroller.get().expect("set before the port is served").may_try(from)
     }
 
-    fn turned_away(&self, from: SocketAddr, why: &str) {
+    fn on_rejected(&self, from: SocketAddr, why: &str) {
         self.enroller.get().expect("set before the port is served").turned_away(from, why);
     }
 
@@ -148,7 +152,7 @@ fn storage(dir: &TempDir, metrics: &Metrics) -> Storage {
         prezero_bytes: 1 << 20,
         tail_bytes_max: 1 << 20,
         payload_bytes_max: 1 << 20,
-        witnesses: Vec::new(),
+        held_fds: Vec::new(),
     };
     Storage::open(&config, Watches::new(), &metrics.storage).unwrap()
 }
@@ -159,7 +163,7 @@ fn raft_config() -> RaftConfig {
         heartbeat: Duration::from_millis(100),
         election_min: Duration::from_secs(2),
         election_max: Duration::from_secs(3),
-        hold: Duration::from_secs(7),
+        leader_wait: Duration::from_secs(7),
         propose_timeout: Duration::from_secs(10),
         inflight_bytes_max: 1 << 24,
         command_bytes_max: 1 << 20,
@@ -167,7 +171,7 @@ fn raft_config() -> RaftConfig {
         snapshot_entries: 50_000,
         keep_entries: 100_000,
         keep_bytes: 256 << 20,
-        hints: HashMap::new(),
+        address_hints: HashMap::new(),
     }
 }
 
@@ -205,10 +209,10 @@ impl Node {
     }
 
     pub(crate) async fn start(seat: NodeOptions) -> Node {
-        let NodeOptions { dir, name, node_id, former, material, life, port: (listener, rpc) } = seat;
+        let NodeOptions { dir, name, node_id, former: is_founder, material, life, port: (listener, rpc) } = seat;
         let (metrics, clock, stop) = (Metrics::new(&name, "dc1"), Clock::start(), CancellationToken::new());
         let mut storage = storage(&dir, &metrics);
-        let identity = Identity { cluster_id: CLUSTER, node_id, name: name.clone(), former, epoch: 0 };
+        let identity = Identity { cluster_id: CLUSTER, node_id, name: name.clone(), is_founder, epoch: 0 };
         let fresh = storage.identity.is_none();
         if fresh {
             storage.become_member(identity.clone()).await.unwrap();
@@ -229,7 +233,7 @@ impl Node {
             metrics: metrics.of_replication(),
             clock,
         };
-        let consensus = Consensus::start(parts, former && fresh).await.unwrap();
+        let consensus = Consensus::start(parts, is_founder && fresh).await.unwrap();
         let keys = SealingKeys::in_data_dir(dir.path()).unwrap();
         let authority = Authority::new(consensus.clone(), tls.clone(), keys, life, clock);
         let audit = Audit::new(clock, metrics.cluster.clone());

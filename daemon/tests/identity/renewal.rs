@@ -7,7 +7,7 @@ use std::time::Duration;
 const SHORT: Duration = Duration::from_secs(10);
 
 fn ends_ms(node: &Node) -> u64 {
-    node.authority.tls().own().unwrap().validity.not_after_ms
+    node.authority.tls().own_cert().unwrap().validity.not_after_ms
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -31,10 +31,8 @@ async fn the_authority_is_replaced_twice_under_writes_and_an_old_token_still_fin
             }
             assert!(writing < 100_000, "{:?} waits for {:?}", stages(&n1), n1.authority.waiting().await);
         }
-        wait_for("both forget the old CA", || {
-            [&n1, &n2].iter().all(|node| node.authority.tls().roots().len() == 1)
-        })
-        .await;
+        wait_for("both forget the old CA", || [&n1, &n2].iter().all(|node| node.authority.tls().roots().len() == 1))
+            .await;
     }
     assert_ne!(n1.authority.pin().unwrap().unwrap(), old_pin);
     assert_eq!(n1.consensus.status().term, term, "there was no election");

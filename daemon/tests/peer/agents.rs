@@ -80,7 +80,7 @@ async fn members_connect_while_many_hosts_wait_for_their_handshakes() {
 async fn a_host_without_a_server_trusts_only_the_cluster_of_its_pin() {
     let (ca, other) = (authority(), authority());
     let host = AgentTls::new(&KeyPair::generate().unwrap().serialize_pem(), "web7").unwrap();
-    let newcomer = Transport::Tls(Tls::newcomer(TlsVersion::V1_3).unwrap());
+    let newcomer = Transport::Tls(Tls::without_certificate(TlsVersion::V1_3).unwrap());
     for transport in [transport(&material(&other, 1, "alpha")), newcomer] {
         let server = Server::start(transport).await;
         assert!(connect(&server, &host, ca.pin()).await.is_err());

@@ -5,7 +5,7 @@ use crate::old_tls::tls_1_1_hello;
 use crate::own::{HOUR, authority, issued, material, member, tls, transport};
 use crate::refused::{SOON, code, identity, refusal};
 use bytes::Bytes;
-use konsuld::peer::{CallError, ConnectError, HandshakeError, Known, NotSentReason, RefusedCode};
+use konsuld::peer::{CallError, ConnectError, HandshakeError, NodeIdStatus, NotSentReason, RefusedCode};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -71,7 +71,7 @@ async fn a_server_with_a_valid_certificate_and_another_nodes_id() {
     let error = refusal(&pool, &server.info, 1).await;
     let ours = matches!(
         &*error,
-        ConnectError::Handshake { source: HandshakeError::Refusing { code: RefusedCode::NodeId, .. }, .. }
+        ConnectError::Handshake { source: HandshakeError::RefusedLocally { code: RefusedCode::NodeId, .. }, .. }
     );
     assert!(ours, "{error:?}");
 }
@@ -93,8 +93,8 @@ async fn a_member_that_joins_again_with_its_certificate_is_refused() {
 async fn a_retired_node_and_one_that_was_renamed() {
     let ca = authority();
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
-    server.handler.known.lock().unwrap().insert(2, Known::Retired);
-    server.handler.known.lock().unwrap().insert(3, Known::Member { name: "gamma".to_owned() });
+    server.handler.known.lock().unwrap().insert(2, NodeIdStatus::Retired);
+    server.handler.known.lock().unwrap().insert(3, NodeIdStatus::Member { name: "gamma".to_owned() });
     let pool = connect_as(transport(&material(&ca, 2, "beta")), member(2, "beta"));
     assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::Retired);
     // The certificate proves the id, so its name may be newer than that in the membership.
@@ -110,7 +110,7 @@ async fn a_node_that_is_retired_while_it_is_connected_is_cut_off() {
     let server = Server::start(transport(&material(&ca, 1, "alpha"))).await;
     let pool = connect_as(transport(&material(&ca, 2, "beta")), member(2, "beta"));
     pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG).await.unwrap();
-    server.handler.known.lock().unwrap().insert(2, Known::Retired);
+    server.handler.known.lock().unwrap().insert(2, NodeIdStatus::Retired);
     let error = pool.call(1, &server.info, Bytes::from_static(b"hold"), LONG).await.unwrap_err();
     assert!(matches!(error, CallError::Lost { .. } | CallError::NotSent { .. }), "{error:?}");
     assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::Retired);

@@ -26,7 +26,7 @@ async fn a_newcomer_that_pinned_the_authority_is_answered_over_the_same_exporter
             b"let me in".to_vec()
         };
         let enrolled = enrol(&server.info.rpc, &trust, request, LONG).await.unwrap();
-        assert_eq!(enrolled.answer, answer("127.0.0.1", b"let me in"));
+        assert_eq!(enrolled.payload, answer("127.0.0.1", b"let me in"));
         assert_eq!(Some(enrolled.exporter), exporter);
         let shown = enrolled.server.unwrap();
         let alpha = MemberId { cluster_id: [7; 16], node_id: 1 };
@@ -47,7 +47,7 @@ async fn a_server_of_another_authority_than_the_pinned_one_receives_nothing() {
     // certificate; and a node that is in no cluster.
     let mut beside = material(&other, 1, "alpha");
     beside.roots.push(ca.certificate().clone());
-    let newcomer = Transport::Tls(Tls::newcomer(TlsVersion::V1_3).unwrap());
+    let newcomer = Transport::Tls(Tls::without_certificate(TlsVersion::V1_3).unwrap());
     for transport in [transport(&material(&other, 1, "alpha")), transport(&beside), newcomer] {
         let server = Server::start(transport).await;
         let error = enrol(&server.info.rpc, &JoinTrust::Pinned(ca.pin()), asked, LONG).await.unwrap_err();
@@ -65,7 +65,7 @@ async fn a_pin_on_the_old_authority_finds_its_way_over_the_bridge() {
     let next = new.seal([7; 16], (2, Stage::Next), &key, Some(&old)).unwrap();
     let rotated = first.with_next(next).unwrap().with_next_active().unwrap().settled();
     let mut alpha = material(&new, 1, "alpha");
-    alpha.bridges = rotated.bridges();
+    alpha.cross_signed = rotated.bridges();
     let server = Server::start(transport(&alpha)).await;
     for pin in [old.pin(), new.pin()] {
         enrol(&server.info.rpc, &JoinTrust::Pinned(pin), |_| b"hi".to_vec(), LONG).await.unwrap();
@@ -77,10 +77,11 @@ async fn a_pin_on_the_old_authority_finds_its_way_over_the_bridge() {
 
 #[tokio::test]
 async fn two_nodes_without_a_cluster_talk_about_joining_and_about_nothing_else() {
-    let newcomer = Tls::newcomer(TlsVersion::V1_3).unwrap();
+    let newcomer = Tls::without_certificate(TlsVersion::V1_3).unwrap();
     let server = Server::at("127.0.0.1:0", Transport::Tls(newcomer.clone()), None).await;
-    let enrolled = enrol(&server.info.rpc, &JoinTrust::Proven, |_| b"who forms?".to_vec(), LONG).await.unwrap();
-    assert_eq!((enrolled.answer, enrolled.server), (answer("127.0.0.1", b"who forms?"), None));
+    let enrolled =
+        enrol(&server.info.rpc, &JoinTrust::BootstrapSecret, |_| b"who forms?".to_vec(), LONG).await.unwrap();
+    assert_eq!((enrolled.payload, enrolled.server), (answer("127.0.0.1", b"who forms?"), None));
     let ca = authority();
     let pool = connect_as(transport(&material(&ca, 2, "beta")), member(2, "beta"));
     assert!(pool.call(1, &server.info, Bytes::from_static(b"hi"), LONG).await.is_err());
@@ -93,7 +94,7 @@ async fn two_nodes_without_a_cluster_talk_about_joining_and_about_nothing_else()
 /// Opens a connection without a client certificate.
 async fn stranger(server: &Server) -> TlsStream<TcpStream> {
     let stream = TcpStream::connect(server.address).await.unwrap();
-    connect_to_join(server.address.ip(), stream, &JoinTrust::Proven).await.unwrap().stream
+    connect_to_join(server.address.ip(), stream, &JoinTrust::BootstrapSecret).await.unwrap().stream
 }
 
 /// Sends bytes, and returns everything that the server sends before it closes the connection.
@@ -168,7 +169,7 @@ async fn silent_connections_do_not_keep_members_out() {
     for _ in 0..64 {
         let stream = TcpStream::connect(server.address).await.unwrap();
         // After the first few, the server does not even answer.
-        silent.push(connect_to_join(server.address.ip(), stream, &JoinTrust::Proven).await.ok());
+        silent.push(connect_to_join(server.address.ip(), stream, &JoinTrust::BootstrapSecret).await.ok());
     }
     assert_eq!(silent.iter().flatten().count(), 16);
     let pool = connect_as(transport(&material(&ca, 2, "beta")), member(2, "beta"));

@@ -4,7 +4,7 @@ use crate::certs::Authority;
 use bytes::Bytes;
 use konsuld::metrics::PeerMetrics;
 use konsuld::peer::{
-    AgentConnection, Encryption, Known, LeaderStanding, Limits, LocalIdentity, PeerHandler, PeerIdentity, Pool,
+    AgentConnection, Encryption, Limits, LocalIdentity, NodeIdStatus, PeerHandler, PeerIdentity, Pool, QuorumStatus,
     Transport, serve,
 };
 use konsuld::raft_types::{
@@ -37,7 +37,7 @@ pub(crate) fn vote(term: u64) -> Vote {
 pub(crate) struct Handler {
     local: LocalIdentity,
     /// The node ids that the replicated state contains.
-    pub(crate) known: Mutex<HashMap<u64, Known>>,
+    pub(crate) known: Mutex<HashMap<u64, NodeIdStatus>>,
     /// The encryption of each call.
     pub(crate) protected_by: Mutex<Vec<Encryption>>,
     /// Addresses from which no node may ask to join.
@@ -67,14 +67,14 @@ impl PeerHandler for Handler {
         self.local.clone()
     }
 
-    fn known(&self, node_id: u64) -> Known {
-        self.known.lock().unwrap().get(&node_id).cloned().unwrap_or(Known::Stranger)
+    fn id_status(&self, node_id: u64) -> NodeIdStatus {
+        self.known.lock().unwrap().get(&node_id).cloned().unwrap_or(NodeIdStatus::Unknown)
     }
 
     async fn append(
         &self,
         request: AppendEntriesRequest,
-        _leader: LeaderStanding,
+        _leader: QuorumStatus,
     ) -> Result<AppendEntriesResponse, String> {
         let term = request.vote.leader_id.term;
         self.appends.lock().unwrap().push(request);
@@ -139,11 +139,11 @@ impl PeerHandler for Handler {
         self.agent_runtime.lock().unwrap().clone()
     }
 
-    fn agent(&self, connection: AgentConnection) {
+    fn serve_agent(&self, connection: AgentConnection) {
         self.agents.send(connection).unwrap();
     }
 
-    fn turned_away(&self, _from: SocketAddr, why: &str) {
+    fn on_rejected(&self, _from: SocketAddr, why: &str) {
         self.turned_away.lock().unwrap().push(why.to_owned());
     }
 

@@ -121,7 +121,7 @@ async fn renewed_files_are_used_after_a_reload_and_bad_ones_are_not() {
     let server = Server::start(Transport::Tls(tls.clone())).await;
     let cert_file = authority.path("alpha.pem");
     std::fs::write(&cert_file, "damaged").unwrap();
-    let reload = || tls.fresh(tls.files().unwrap()).map(|fresh| tls.take(fresh));
+    let reload = || tls.stage(tls.files().unwrap()).map(|fresh| tls.activate(fresh));
     assert!(matches!(reload(), Err(TlsError::Empty { .. })));
     let call = |name: &'static str, id| {
         let pool = connect_as(
@@ -138,8 +138,8 @@ async fn renewed_files_are_used_after_a_reload_and_bad_ones_are_not() {
     assert!(matches!(error, TlsError::OtherNode { .. }) && error.to_string().contains("omega"), "{error}");
     assert_eq!(tls.name().as_deref(), Some("alpha"));
     authority.issue("alpha", &Authority::params(&["konsul://node/alpha"]));
-    let before = tls.own();
+    let before = tls.own_cert();
     assert!(reload().unwrap() && !reload().unwrap(), "new once");
-    assert_ne!(tls.own(), before);
+    assert_ne!(tls.own_cert(), before);
     call("gamma", 3).await.unwrap();
 }

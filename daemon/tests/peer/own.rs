@@ -24,7 +24,12 @@ pub(crate) fn issued(ca: &Ca, node_id: u64, name: &str, ago: Duration) -> Materi
         Subject { member: MemberId { cluster_id: CLUSTER, node_id }, name: name.to_owned(), hosts: Vec::new() };
     let issued_ms = now_ms() - u64::try_from(ago.as_millis()).unwrap();
     let certificate = ca.issue(&csr, &subject, Term { now_ms: issued_ms, life: HOUR }).unwrap();
-    Material { chain: vec![certificate], key: key.into(), roots: vec![ca.certificate().clone()], bridges: Vec::new() }
+    Material {
+        chain: vec![certificate],
+        key: key.into(),
+        roots: vec![ca.certificate().clone()],
+        cross_signed: Vec::new(),
+    }
 }
 
 pub(crate) fn material(ca: &Ca, node_id: u64, name: &str) -> Material {

@@ -4,7 +4,7 @@ use crate::certs::Authority;
 use crate::fake::{CLUSTER, Server, beta, connect_as, pair};
 use bytes::Bytes;
 use konsuld::peer::{
-    CallError, ConnectError, HandshakeError, Known, LocalIdentity, NotSentReason, Pool, RefusedCode, Transport,
+    CallError, ConnectError, HandshakeError, LocalIdentity, NodeIdStatus, NotSentReason, Pool, RefusedCode, Transport,
 };
 use konsuld::raft_types::NodeInfo;
 use rustls::pki_types::pem::PemObject;
@@ -75,7 +75,7 @@ async fn a_call_meant_for_another_node() {
     let error = refusal(&pool, &info, 1).await;
     let ours = matches!(
         &*error,
-        ConnectError::Handshake { source: HandshakeError::Refusing { code: RefusedCode::Name, .. }, .. }
+        ConnectError::Handshake { source: HandshakeError::RefusedLocally { code: RefusedCode::Name, .. }, .. }
     );
     assert!(ours, "{error:?}");
 }
@@ -90,7 +90,7 @@ async fn a_node_with_the_certificate_of_another() {
 #[tokio::test]
 async fn a_node_whose_id_belongs_to_another_name_without_a_proof_of_the_id() {
     let (authority, server, _) = pair().await;
-    server.handler.known.lock().unwrap().insert(2, Known::Member { name: "gamma".to_owned() });
+    server.handler.known.lock().unwrap().insert(2, NodeIdStatus::Member { name: "gamma".to_owned() });
     let pool = connect_as(Transport::Tls(authority.tls("beta")), beta());
     assert_eq!(code(&*refusal(&pool, &server.info, 1).await), RefusedCode::Name);
 }
@@ -98,7 +98,7 @@ async fn a_node_whose_id_belongs_to_another_name_without_a_proof_of_the_id() {
 #[tokio::test]
 async fn a_node_that_dials_itself() {
     let (authority, server, pool) = pair().await;
-    assert!(matches!(*refusal(&pool, &server.info, 2).await, ConnectError::Yourself { node_id: 2 }));
+    assert!(matches!(*refusal(&pool, &server.info, 2).await, ConnectError::SelfConnect { node_id: 2 }));
     let pool = connect_as(Transport::Tls(authority.tls("alpha")), identity(None, 0, "alpha"));
     match pool.join(&server.info.rpc, Bytes::new(), LONG).await {
         Err(CallError::NotSent { reason: NotSentReason::Connect(error), .. }) => {

@@ -4,7 +4,7 @@ use super::ctl::konsulctl;
 use super::members::wait_audited;
 use super::wait::so;
 use super::{Cluster, Http, Node, wait_until};
-use konsul_api::archive::{ArchiveFacts, OfflineRestoreAnswer, RestoreAnswer, VerifyAnswer};
+use konsul_api::archive::{ArchiveInfo, OfflineRestoreResponse, RestoreResponse, VerifyResponse};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use std::path::Path;
@@ -17,14 +17,14 @@ pub(crate) fn put(node: &Node, key: &str, value: &str) {
     assert!(reply.is_true(), "{}: {reply}", node.name);
 }
 
-pub(crate) fn archive(node: &Node, query: &str) -> (ArchiveFacts, Vec<u8>) {
+pub(crate) fn archive(node: &Node, query: &str) -> (ArchiveInfo, Vec<u8>) {
     let reply = node.client().get(&format!("/v1/cluster/archive{query}")).unwrap();
     assert_eq!(reply.status, 200, "{reply}");
     (serde_json::from_str(reply.header("X-Konsul-Archive").unwrap()).unwrap(), reply.body)
 }
 
 /// Verifies an archive with the daemon's binary, as `konsulctl snapshot verify` does.
-pub(crate) fn verify(dir: &Path, bytes: &[u8]) -> VerifyAnswer {
+pub(crate) fn verify(dir: &Path, bytes: &[u8]) -> VerifyResponse {
     examine(dir, bytes, "verify", &[])
 }
 
@@ -42,7 +42,7 @@ fn examine<T: serde::de::DeserializeOwned>(dir: &Path, bytes: &[u8], verb: &str,
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-pub(crate) fn restore(node: &Node, query: &str, bytes: &[u8]) -> RestoreAnswer {
+pub(crate) fn restore(node: &Node, query: &str, bytes: &[u8]) -> RestoreResponse {
     let reply = node.client().request("PUT", &format!("/v1/cluster/archive{query}"), bytes).unwrap();
     assert_eq!(reply.status, 200, "{reply}");
     reply.json()

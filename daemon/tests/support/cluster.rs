@@ -6,7 +6,7 @@ use super::net::{self, Net};
 use super::node::{Node, own_program, tail};
 use super::subnet::Subnet;
 use super::wait::{so, wait_until};
-use konsul_api::cluster::{ClusterStatus, DigestAnswer, Role};
+use konsul_api::cluster::{ClusterStatus, DigestResponse, Role};
 use std::fmt::Write as _;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -262,12 +262,12 @@ impl Cluster {
     /// Checks that all nodes have applied the same log and have the same state.
     pub(crate) fn assert_digests_equal(&self) {
         let nodes: Vec<&Node> = self.running().collect();
-        let digests: Vec<DigestAnswer> = wait_until("all nodes at the same index", || {
+        let digests: Vec<DigestResponse> = wait_until("all nodes at the same index", || {
             let statuses: Vec<ClusterStatus> = nodes.iter().map(|node| node.status()).collect::<Result<_, _>>()?;
             let applied: Vec<u64> = statuses.iter().map(|status| status.node.applied_index).collect();
             let index = *applied.iter().max().unwrap();
             so(applied.iter().all(|at| *at == index), format!("applied {applied:?}"))?;
-            let digests: Vec<DigestAnswer> = nodes
+            let digests: Vec<DigestResponse> = nodes
                 .iter()
                 .map(|node| {
                     let reply = node.get(&format!("/v1/cluster/digest?index={index}&wait=1s"));

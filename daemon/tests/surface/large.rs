@@ -6,7 +6,7 @@ use crate::support::{Cluster, Node, Options, wait_until};
 use flate2::read::GzDecoder;
 use konsul_api::batch::{BatchOp, BatchRequest};
 use konsul_api::kv::KvEntry;
-use konsul_api::txn::TxnAnswer;
+use konsul_api::txn::TxnResponse;
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -36,7 +36,7 @@ fn text(answer: &Answer) -> String {
     String::from_utf8_lossy(&answer.body).into_owned()
 }
 
-fn txn(node: &Node, ops: &str) -> (u16, TxnAnswer) {
+fn txn(node: &Node, ops: &str) -> (u16, TxnResponse) {
     let answer = ask(node, "PUT", "/v1/txn", ops.as_bytes());
     (answer.status, serde_json::from_slice(&answer.body).unwrap_or_else(|e| panic!("{e}: {}", text(&answer))))
 }
@@ -186,7 +186,7 @@ fn beyond_the_memory_for_bodies_and_answers_large_requests_are_refused_and_small
     let answer = ask(node, "PUT", "/v1/txn", format!("[{trees},{set}]").as_bytes());
     assert!(answer.status == 413 && text(&answer).contains("writes nothing"), "{}", text(&answer));
     let answer = ask(node, "PUT", "/v1/txn", format!("[{trees}]").as_bytes());
-    let results: TxnAnswer = serde_json::from_slice(&answer.body).unwrap();
+    let results: TxnResponse = serde_json::from_slice(&answer.body).unwrap();
     assert_eq!(results.results.unwrap().iter().map(|result| result.kv.key.clone()).collect::<BTreeSet<_>>().len(), 17);
     assert_eq!((ask(node, "GET", "/v1/kv/not/written", b"").status, term()), (404, before));
 }

@@ -2,11 +2,11 @@
 
 pub(super) const LONG_FUNCTIONS: &[(&str, usize)] = &[];
 
-/// Most of these are tables: of metrics, of settings, or of the members of a JSON object.
+/// Most of these are tables: of metrics, of settings, or of the fields of a JSON object.
 pub(super) const WIDE_TYPES: &[(&str, usize)] = &[
     ("daemon/api/src/acl.rs Token", 14),
-    ("daemon/api/src/archive.rs ArchiveFacts", 16),
-    ("daemon/api/src/archive.rs RestoreAnswer", 14),
+    ("daemon/api/src/archive.rs ArchiveInfo", 16),
+    ("daemon/api/src/archive.rs RestoreResponse", 14),
     ("daemon/api/src/cluster.rs NodeStatus", 18),
     ("daemon/api/src/operator.rs ServerState", 14),
     ("daemon/replication/src/metrics/raft.rs RaftMetrics", 31),

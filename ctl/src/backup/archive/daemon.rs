@@ -5,7 +5,7 @@
 use super::age::Readable;
 use crate::exit::{Exit, Stopped, unmet};
 use anyhow::Context as _;
-use konsul_api::archive::ArchiveFacts;
+use konsul_api::archive::ArchiveInfo;
 use serde::de::DeserializeOwned;
 use std::{
     path::{Path, PathBuf},
@@ -44,7 +44,7 @@ impl Konsuld {
     }
 
     /// Checks every byte of an archive and describes it.
-    pub(crate) fn inspect(&self, archive: &Readable) -> anyhow::Result<ArchiveFacts> {
+    pub(crate) fn inspect(&self, archive: &Readable) -> anyhow::Result<ArchiveInfo> {
         answer(&mut self.archive("inspect", archive)?)
     }
 }

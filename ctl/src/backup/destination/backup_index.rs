@@ -1,7 +1,7 @@
 //! Archives of one cluster in a destination, and the log that continues them, identified by the names of the files.
 
 use super::listing::{self, Segment, Shelved};
-use konsul_api::{epoch::are_rivals, time::rfc3339};
+use konsul_api::{epoch::are_conflicting, time::rfc3339};
 use std::collections::BTreeSet;
 
 /// The clocks of successive leaders may have differed by this much, so segments up to this much later are read in any case.
@@ -80,7 +80,9 @@ impl BackupIndex {
         let times = listing::last_times(&self.archives, &self.segments);
         let until_ms = |epoch: u32| times.get(&(base.cluster_id.clone(), epoch)).copied().unwrap_or_default();
         let competes = |epoch: &u32| match wanted {
-            _ if are_rivals(*epoch, base.epoch) => until_ms(*epoch).saturating_add(GIVEN_UP_MS) > base.created_ms(),
+            _ if are_conflicting(*epoch, base.epoch) => {
+                until_ms(*epoch).saturating_add(GIVEN_UP_MS) > base.created_ms()
+            }
             // The lost majority has continued after the recovery, or a clock was wrong.
             Wanted::Time(_) | Wanted::Everything => *epoch != base.epoch && until_ms(*epoch) > base.created_ms(),
             Wanted::Index(_) => false,
@@ -88,7 +90,7 @@ impl BackupIndex {
         let others: BTreeSet<u32> = self.bases(wanted).map(|archive| archive.epoch).filter(competes).collect();
         let epoch = base.epoch;
         if others.is_empty() {
-            self.archives.retain(|archive| !are_rivals(archive.epoch, epoch));
+            self.archives.retain(|archive| !are_conflicting(archive.epoch, epoch));
             return Ok(());
         }
         let described = |epoch: u32| format!("epoch {epoch} (until {})", rfc3339(until_ms(epoch)));

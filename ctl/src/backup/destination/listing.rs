@@ -11,7 +11,7 @@ use crate::{
 use anyhow::Context as _;
 use chrono::{NaiveDate, NaiveDateTime};
 use konsul_api::{
-    archive::{ArchiveFacts, SegmentFacts},
+    archive::{ArchiveInfo, SegmentInfo},
     epoch::recoveries,
 };
 use nix::unistd::geteuid;
@@ -77,8 +77,8 @@ impl Segment {
 }
 
 /// Returns the path of a segment below its destination.
-pub(crate) fn segment_name(facts: &SegmentFacts, encrypted: bool) -> anyhow::Result<String> {
-    let SegmentFacts { id, cluster_id, epoch, first, last, until, .. } = facts;
+pub(crate) fn segment_name(facts: &SegmentInfo, encrypted: bool) -> anyhow::Result<String> {
+    let SegmentInfo { id, cluster_id, epoch, first, last, until, .. } = facts;
     let time = compact(until);
     let encrypted = if encrypted { age::SUFFIX } else { "" };
     check_parts(&[("cluster id", cluster_id), ("time", &time), ("id", id)])?;
@@ -128,7 +128,7 @@ pub(crate) struct Shelved {
 }
 
 /// Returns the path of an archive below its destination.
-pub(crate) fn name(facts: &ArchiveFacts, encrypted: bool) -> anyhow::Result<String> {
+pub(crate) fn name(facts: &ArchiveInfo, encrypted: bool) -> anyhow::Result<String> {
     let time = compact(&facts.created);
     let id = facts.id.get(..8).context("the archive has no id")?;
     let (cluster, epoch, index) = (&facts.cluster_id, facts.epoch, facts.index);
@@ -355,7 +355,7 @@ mod tests {
                 "created": created, "made_by": "n1", "version": "", "members": [], "keys": 0, "records": 0, "bytes": 0,
                 "plain_bytes": 0, "digest": ""
             });
-            serde_json::from_value::<ArchiveFacts>(facts).expect("facts")
+            serde_json::from_value::<ArchiveInfo>(facts).expect("facts")
         };
         const CLUSTER: &str = "8d2c9f0e-0000-4000-8000-000000000000";
         let good = name(&facts(CLUSTER, "2026-11-29T20:46:44.123Z", "1b2c3d4e5f"), true).expect("a name");
@@ -366,7 +366,8 @@ mod tests {
             (CLUSTER, "../../x", "1b2c3d4e5f"),
             (CLUSTER, "2026-11-29T20:46:44.123Z", "/../../x"),
         ] {
-            let error = name(&facts(cluster_id, created, id), false).expect_err("it leaves the destination").to_string();
+            let error =
+                name(&facts(cluster_id, created, id), false).expect_err("it leaves the destination").to_string();
             assert!(error.contains("nothing was saved"), "{error}");
         }
     }

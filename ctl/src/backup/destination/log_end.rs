@@ -9,7 +9,7 @@ use crate::{
     output::Output,
 };
 use anyhow::Context as _;
-use konsul_api::archive::SegmentFacts;
+use konsul_api::archive::SegmentInfo;
 use std::{fs, io};
 
 fn name(cluster_id: &str, epoch: u32) -> String {
@@ -17,7 +17,7 @@ fn name(cluster_id: &str, epoch: u32) -> String {
 }
 
 /// Records a segment after it was stored, so the file is never ahead of the log.
-pub(crate) async fn write(place: &Location, segment: &SegmentFacts, output: Output) -> anyhow::Result<()> {
+pub(crate) async fn write(place: &Location, segment: &SegmentInfo, output: Output) -> anyhow::Result<()> {
     if place.path().is_none() {
         return Ok(());
     }

@@ -16,7 +16,9 @@ use crate::{
     path::Path,
 };
 use hyper::header::HeaderValue;
-use konsul_api::acl::{Administration as Who, Authorization, Bootstrapped, Link, Mode, ModeAnswer, ModeRequest, Token};
+use konsul_api::acl::{
+    Administration as Who, Authorization, BootstrapResponse, Link, Mode, ModeRequest, ModeResponse, Token,
+};
 use serde_json::json;
 
 /// DNS, HAProxy and Prometheus send no token.
@@ -166,11 +168,11 @@ pub(crate) async fn run(acl: Acl, context: &Context) -> anyhow::Result<Exit> {
     }
 }
 
-async fn mode(context: &Context) -> anyhow::Result<ModeAnswer> {
+async fn mode(context: &Context) -> anyhow::Result<ModeResponse> {
     Ok(context.client.get("/v1/acl/mode").await?)
 }
 
-async fn set(mode: Mode, key_list: Option<bool>, client: &Client) -> anyhow::Result<ModeAnswer> {
+async fn set(mode: Mode, key_list: Option<bool>, client: &Client) -> anyhow::Result<ModeResponse> {
     let request = ApiRequest::put("/v1/acl/mode").json(&ModeRequest { mode, administration: None, key_list })?;
     Ok(client.json(&request).await?)
 }
@@ -214,7 +216,7 @@ async fn enable(args: &Enable, context: &Context) -> anyhow::Result<Exit> {
 }
 
 /// Creates the first token. If access control is off, the same step sets it to watch, so that no other client can get the token.
-async fn first_token(now: Mode, context: &Context) -> anyhow::Result<Bootstrapped> {
+async fn first_token(now: Mode, context: &Context) -> anyhow::Result<BootstrapResponse> {
     let mode = (now == Mode::Off).then(|| Mode::Watch.word());
     let path = Path::new("/v1/acl/bootstrap").with_some("mode", mode);
     Ok(context.client.json(&ApiRequest::put(path)).await?)
@@ -242,10 +244,10 @@ async fn administration(who: Administrators, context: &Context) -> anyhow::Resul
     });
     let request = ModeRequest { mode: mode(context).await?.mode, administration, key_list: None };
     let request = ApiRequest::put("/v1/acl/mode").json(&request)?;
-    context.show(&request, |now: &ModeAnswer| administrators(now).to_owned()).await
+    context.show(&request, |now: &ModeResponse| administrators(now).to_owned()).await
 }
 
-fn administrators(now: &ModeAnswer) -> &'static str {
+fn administrators(now: &ModeResponse) -> &'static str {
     match (now.mode, now.administration) {
         (Mode::On, _) => "clients with these permissions",
         (_, Who::Everyone) => "every client",
@@ -253,7 +255,7 @@ fn administrators(now: &ModeAnswer) -> &'static str {
     }
 }
 
-fn status(now: &ModeAnswer) -> String {
+fn status(now: &ModeResponse) -> String {
     let meaning = match now.mode {
         Mode::Off => "off: every client may do everything",
         Mode::Watch => "watch: nothing is refused, but refusals are recorded",

@@ -32,8 +32,8 @@ pub(crate) struct Refusals {
 
 pub(super) async fn run(args: &Refusals, context: &Context) -> anyhow::Result<Exit> {
     let answer = context.client.ask(&ApiRequest::get("/v1/acl/refusals")).await?;
-    let forgotten: u64 = answer.header(headers::FORGOTTEN).and_then(|count| count.parse().ok()).unwrap_or(0);
-    let unreached = answer.header(headers::UNREACHED).map(str::to_owned);
+    let forgotten: u64 = answer.header(headers::DROPPED_REFUSALS).and_then(|count| count.parse().ok()).unwrap_or(0);
+    let unreached = answer.header(headers::UNREACHED_SERVERS).map(str::to_owned);
     let since = answer.header(headers::RECORDED_SINCE).map(str::to_owned);
     let refusals: Vec<Refusal> = answer.json().await?;
     if forgotten > 0 {

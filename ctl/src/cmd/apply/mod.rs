@@ -204,7 +204,7 @@ async fn attempt(
     if !new.is_empty() {
         let is_repeated = !progress.shown.is_empty();
         if apply.yes && is_repeated {
-            let names: Vec<String> = new.iter().map(|step| text::shown_name(step.subject().1)).collect();
+            let names: Vec<String> = new.iter().map(|step| text::escape_name(step.subject().1)).collect();
             let (made, names) = (progress.in_words(), names.join(", "));
             let why = format!("another client changed this meanwhile, so it was not overwritten: {names}; {made}");
             return Err(unmet(why));

@@ -4,7 +4,7 @@ use super::finding::{Finding, ok, problem, unknown, warning};
 use super::settings::Settings;
 use crate::{client::ApiRequest, context::Context, server::Server};
 use hyper::header::HeaderValue;
-use konsul_api::acl::{Administration, Mode, ModeAnswer, Refusal};
+use konsul_api::acl::{Administration, Mode, ModeResponse, Refusal};
 use konsul_api::join_token::{JoinTokenInfo, JoinTokenState};
 use std::net::SocketAddr;
 
@@ -12,7 +12,7 @@ const CHECK: &str = "access control";
 
 /// Returns `None` if the server does not report it. `is_agent`: a server of another host reports it.
 pub(super) async fn look(settings: &Settings, is_agent: bool, context: &Context) -> Option<Finding> {
-    let now: ModeAnswer = context.client.get("/v1/acl/mode").await.ok()?;
+    let now: ModeResponse = context.client.get("/v1/acl/mode").await.ok()?;
     if now.mode == Mode::Off {
         // Clients of an agent always need a token to administer the cluster.
         let administration = if is_agent { Administration::Hosts } else { now.administration };

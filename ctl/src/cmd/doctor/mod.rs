@@ -19,7 +19,7 @@ use crate::{backup_conf::BackupConf, context::Context, duration::now_ms, exit::E
 use agent::Node;
 use finding::{Finding, Verdict};
 use host::Process;
-use konsul_api::text::{shown_name, shown_text};
+use konsul_api::text::{escape_name, escape_text};
 use serde::Serialize;
 use settings::Settings;
 use std::path::PathBuf;
@@ -113,10 +113,10 @@ fn in_words(report: &Report) -> String {
     let lines: Vec<String> = to_do
         .into_iter()
         .map(|finding| {
-            let remedy = shown_text(finding.remedy.as_deref().unwrap_or_default().as_bytes());
+            let remedy = escape_text(finding.remedy.as_deref().unwrap_or_default().as_bytes());
             format!("{} ({}): {remedy}", finding.check, finding.verdict.as_str())
         })
         .collect();
-    let first = format!("{}.\n\n{table}", shown_name(report.headline.as_bytes()));
+    let first = format!("{}.\n\n{table}", escape_name(report.headline.as_bytes()));
     if lines.is_empty() { first } else { format!("{first}\n\nWhat to do:\n  {}", lines.join("\n  ")) }
 }

@@ -7,7 +7,7 @@ use crate::{
     output,
     path::Path,
 };
-use konsul_api::identity::{Client, ClientRequest, Deleted, Tenant};
+use konsul_api::identity::{Client, ClientRequest, DeleteResponse, Tenant};
 
 /// `konsulctl client …`.
 #[derive(Debug, clap::Subcommand)]
@@ -129,7 +129,7 @@ pub(crate) async fn run(clients: Clients, context: &Context) -> anyhow::Result<E
             change(&client, &ClientRequest { enabled: Some(true), ..ClientRequest::default() }, context).await
         }
         Clients::Delete(client) => {
-            let deleted = |_: &Deleted| format!("deleted: {}", client.id);
+            let deleted = |_: &DeleteResponse| format!("deleted: {}", client.id);
             context.show(&ApiRequest::delete(client.path("client")), deleted).await
         }
     }

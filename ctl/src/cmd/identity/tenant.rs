@@ -1,7 +1,7 @@
 //! `konsulctl tenant`: issuers of signed tokens.
 
 use crate::{client::ApiRequest, context::Context, duration, exit::Exit, output, path::Path};
-use konsul_api::identity::{Deleted, KeyStage, RotationRequest, Tenant, TenantRequest};
+use konsul_api::identity::{DeleteResponse, KeyStage, RotationRequest, Tenant, TenantRequest};
 use std::time::Duration;
 
 /// `konsulctl tenant …`.
@@ -118,7 +118,7 @@ pub(crate) async fn run(tenants: Tenants, context: &Context) -> anyhow::Result<E
             Ok(Exit::Done)
         }
         Tenants::Delete { name } => {
-            context.show(&ApiRequest::delete(path(&name)), |_: &Deleted| format!("deleted: {name}")).await
+            context.show(&ApiRequest::delete(path(&name)), |_: &DeleteResponse| format!("deleted: {name}")).await
         }
     }
 }

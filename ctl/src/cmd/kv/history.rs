@@ -63,7 +63,7 @@ pub(super) async fn run(args: &ShowHistory, context: &Context) -> anyhow::Result
     history.changes.truncate(limit);
     context.output.result(&history, || {
         if args.recurse {
-            return table(&history.changes, "KEY", |change| text::shown_name(change.name()));
+            return table(&history.changes, "KEY", |change| text::escape_name(change.name()));
         }
         let value = |change: &KeyChange| change.old.as_ref().and_then(|old| old.value.as_deref()).map(shown);
         table(&history.changes, "OLD VALUE", |change| value(change).unwrap_or_else(|| "-".to_owned()))

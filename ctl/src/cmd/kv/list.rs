@@ -40,7 +40,7 @@ pub(super) async fn run(wanted: &Wanted<'_>, context: &Context) -> anyhow::Resul
         return Ok(Exit::Done);
     }
     let lines: Vec<Vec<u8>> =
-        exact(names, wanted, context).await?.iter().map(|name| for_reader(name, text::shown_name)).collect();
+        exact(names, wanted, context).await?.iter().map(|name| for_reader(name, text::escape_name)).collect();
     context.output.line(lines.join(&b'\n'))?;
     Ok(Exit::Done)
 }

@@ -211,7 +211,7 @@ async fn run_get(get: &Get, context: &Context) -> anyhow::Result<Exit> {
     } else if get.detailed {
         context.output.line(detailed(&entry))?;
     } else {
-        context.output.line(for_reader(&entry.value, text::shown_text))?;
+        context.output.line(for_reader(&entry.value, text::escape_text))?;
     }
     Ok(Exit::Done)
 }
@@ -225,7 +225,7 @@ async fn run_get_tree(prefix: &Key, consistency: Consistency, context: &Context)
     if entries.is_empty() {
         note_if_unusual(prefix, context);
     }
-    let row = |e: &KvEntry| output::row(&[&text::shown_name(e.name()), &e.modify_index, &e.flags, &shown(&e.value)]);
+    let row = |e: &KvEntry| output::row(&[&text::escape_name(e.name()), &e.modify_index, &e.flags, &shown(&e.value)]);
     context.output.result(&entries, || output::table(&["KEY", "INDEX", "FLAGS", "VALUE"], entries.iter().map(row)))
 }
 
@@ -384,7 +384,7 @@ fn value(given: &str) -> anyhow::Result<Bytes> {
 
 fn detailed(entry: &KvEntry) -> String {
     let mut pairs = vec![
-        ("Key", text::shown_name(entry.name())),
+        ("Key", text::escape_name(entry.name())),
         ("Flags", entry.flags.to_string()),
         ("Create index", entry.create_index.to_string()),
         ("Modify index", entry.modify_index.to_string()),
@@ -394,6 +394,6 @@ fn detailed(entry: &KvEntry) -> String {
         pairs.push(("Locked by", holder.clone()));
     }
     pairs.push(("Bytes", entry.value.len().to_string()));
-    pairs.push(("Value", text::shown_text(&entry.value)));
+    pairs.push(("Value", text::escape_text(&entry.value)));
     output::fields(&pairs)
 }

@@ -143,5 +143,5 @@ fn print(event: Event, key: &[u8], entry: Option<&KvEntry>, context: &Context) -
     }
     let word = format!("{} ", Word(event));
     let rest = entry.map_or_else(String::new, |entry| format!(" {} {}", entry.modify_index, shown(&entry.value)));
-    context.output.line([word.as_bytes(), &for_reader(key, text::shown_name), rest.as_bytes()].concat())
+    context.output.line([word.as_bytes(), &for_reader(key, text::escape_name), rest.as_bytes()].concat())
 }

@@ -12,7 +12,7 @@ use hyper::StatusCode;
 use konsul_api::{
     kv::KvEntry,
     session::SessionCreated,
-    txn::{KvOp, TxnAnswer, TxnOp},
+    txn::{KvOp, TxnOp, TxnResponse},
 };
 use serde::de::IgnoredAny;
 use serde_json::json;
@@ -191,7 +191,7 @@ impl<'c> Session<'c> {
             session: self.id.clone(),
         };
         let request = ApiRequest::put("/v1/txn").json(&[TxnOp { kv: op }])?;
-        let answer: TxnAnswer = self.context.client.ask_or(&request, StatusCode::CONFLICT).await?.json().await?;
+        let answer: TxnResponse = self.context.client.ask_or(&request, StatusCode::CONFLICT).await?.json().await?;
         if let Some(locked) = answer.results.unwrap_or_default().into_iter().next() {
             return Ok(AttemptResult::Taken(Taken { key: key.to_owned(), lock_index: locked.kv.lock_index }));
         }

@@ -9,7 +9,7 @@ use crate::{
     exit::{Exit, unmet},
     prompt,
 };
-use konsul_api::recover::{RecoverAnswer, RecoverPlan};
+use konsul_api::recover::{RecoverPlan, RecoverResponse};
 use std::path::PathBuf;
 
 /// `konsulctl recover apply`.
@@ -52,8 +52,8 @@ pub(super) fn run(apply: &Apply, context: &Context) -> anyhow::Result<Exit> {
     })
 }
 
-pub(super) fn recovered(done: &RecoverAnswer) -> String {
-    let RecoverAnswer { name, cluster_id, epoch, backup, .. } = done;
+pub(super) fn recovered(done: &RecoverResponse) -> String {
+    let RecoverResponse { name, cluster_id, epoch, backup, .. } = done;
     format!(
         "{name} is now the only voter of cluster {cluster_id}, in epoch {epoch}. Copy of the previous data: {backup}"
     )

@@ -6,7 +6,7 @@ use crate::{
 use anyhow::Context as _;
 use konsul_api::{
     archive::ArchivedMember,
-    recover::{RecoverAnswer, RecoverPlan, RejoinAnswer, StoppedNode, Survey},
+    recover::{MemberSurvey, RecoverPlan, RecoverResponse, RejoinResponse, StoppedNode},
 };
 use serde::de::DeserializeOwned;
 use std::{
@@ -48,7 +48,7 @@ impl Node {
     }
 
     /// Asks these members in the name of this node, which may be running.
-    pub(super) fn survey(&self, members: &[ArchivedMember]) -> anyhow::Result<Survey> {
+    pub(super) fn survey(&self, members: &[ArchivedMember]) -> anyhow::Result<MemberSurvey> {
         self.with_input(&["survey"], &serde_json::to_vec(members)?)
     }
 
@@ -61,7 +61,7 @@ impl Node {
     }
 
     /// Copies the data, and makes this node the only voter.
-    pub(super) fn recover(&self, plan: &RecoverPlan) -> anyhow::Result<RecoverAnswer> {
+    pub(super) fn recover(&self, plan: &RecoverPlan) -> anyhow::Result<RecoverResponse> {
         let last = plan.survivor.last;
         let [id, term, index] = [plan.survivor.node_id, last.term, last.index].map(|number| number.to_string());
         let args = ["data", "recover", "--node-id", &id, "--term", &term, "--index", &index];
@@ -69,7 +69,7 @@ impl Node {
     }
 
     /// Asks the cluster of this token for admission. If it is granted, this node sets its data aside at its next start, and joins.
-    pub(super) fn rejoin(&self, token: &str, allow_lost_writes: bool) -> anyhow::Result<RejoinAnswer> {
+    pub(super) fn rejoin(&self, token: &str, allow_lost_writes: bool) -> anyhow::Result<RejoinResponse> {
         let work: &[&str] = if allow_lost_writes { &["rejoin", "--allow-lost-writes"] } else { &["rejoin"] };
         self.with_input(work, token.as_bytes())
     }

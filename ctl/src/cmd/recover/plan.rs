@@ -6,10 +6,10 @@ use crate::{
     output,
 };
 use konsul_api::{
-    epoch::are_rivals,
+    epoch::are_conflicting,
     number::majority,
     number::to_u64,
-    recover::{AskedMember, MemberReply, RecoverPlan, StoppedNode},
+    recover::{MemberReply, RecoverPlan, StoppedNode, SurveyedMember},
 };
 
 /// Chooses the survivor: the undamaged node of the newest epoch with the longest log.
@@ -36,7 +36,7 @@ pub(super) fn plan(mut nodes: Vec<StoppedNode>) -> anyhow::Result<RecoverPlan> {
         );
         return Err(usage(text));
     }
-    if let Some(other) = nodes.iter().filter(usable).find(|node| are_rivals(node.epoch, survivor.epoch)) {
+    if let Some(other) = nodes.iter().filter(usable).find(|node| are_conflicting(node.epoch, survivor.epoch)) {
         let text = format!(
             "{} and {} continue the cluster after different take-overs: use only nodes of the side that is to continue",
             survivor.name, other.name
@@ -74,7 +74,7 @@ pub(super) fn plan(mut nodes: Vec<StoppedNode>) -> anyhow::Result<RecoverPlan> {
 }
 
 /// Adds the replies of the members to a plan: a voter that answers is not missing, and each member without a reply is named.
-pub(super) fn with_replies(mut plan: RecoverPlan, asked: &[AskedMember]) -> RecoverPlan {
+pub(super) fn with_replies(mut plan: RecoverPlan, asked: &[SurveyedMember]) -> RecoverPlan {
     let runs = |name: &String| asked.iter().any(|it| it.name == *name && matches!(it.reply, MemberReply::Runs(_)));
     plan.missing.retain(|name| !runs(name));
     let voters = plan.survivor.members.iter().filter(|member| member.voter).count();

@@ -6,7 +6,7 @@
 use crate::exit::unmet;
 use konsul_api::{
     number::majority,
-    recover::{AskedMember, LogPosition, MemberReply, StoppedNode, Survey},
+    recover::{LogPosition, MemberReply, MemberSurvey, StoppedNode, SurveyedMember},
 };
 
 /// The risks that the user accepts.
@@ -28,18 +28,18 @@ pub(super) struct Risks {
 }
 
 /// Returns the names of the members whose reply meets the condition, or `None` if there is no such member.
-fn names(survey: &Survey, is_meant: impl Fn(&AskedMember) -> bool) -> Option<String> {
+fn names(survey: &MemberSurvey, is_meant: impl Fn(&SurveyedMember) -> bool) -> Option<String> {
     let names: Vec<&str> = survey.members.iter().filter(|it| is_meant(it)).map(|it| it.name.as_str()).collect();
     (!names.is_empty()).then(|| names.join(", "))
 }
 
 /// Returns the end of the log of a member that answers.
-pub(super) fn last_of(member: &AskedMember) -> Option<LogPosition> {
+pub(super) fn last_of(member: &SurveyedMember) -> Option<LogPosition> {
     if let MemberReply::Runs(last) = member.reply { Some(last) } else { None }
 }
 
 /// Returns the reason why a member could not be asked.
-pub(super) fn silence_of(member: &AskedMember) -> Option<&str> {
+pub(super) fn silence_of(member: &SurveyedMember) -> Option<&str> {
     match &member.reply {
         MemberReply::Silent(why) | MemberReply::Unreachable(why) => Some(why),
         MemberReply::Expired => Some("it runs, but a certificate has expired"),
@@ -47,9 +47,9 @@ pub(super) fn silence_of(member: &AskedMember) -> Option<&str> {
     }
 }
 
-fn working_majority(here: &StoppedNode, survey: &Survey) -> Option<String> {
+fn working_majority(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
     let answers =
-        |member: &AskedMember| member.voter && (last_of(member).is_some() || member.reply == MemberReply::Expired);
+        |member: &SurveyedMember| member.voter && (last_of(member).is_some() || member.reply == MemberReply::Expired);
     let others = names(survey, answers)?;
     let voters = here.members.iter().filter(|member| member.voter).count();
     let votes = here.members.iter().any(|member| member.id == here.node_id && member.voter);
@@ -62,7 +62,7 @@ fn working_majority(here: &StoppedNode, survey: &Survey) -> Option<String> {
     })
 }
 
-fn newer_writes(here: &StoppedNode, survey: &Survey) -> Option<String> {
+fn newer_writes(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
     let (last, name) = survey.members.iter().filter_map(|member| Some((last_of(member)?, &member.name))).max()?;
     (last > here.last).then(|| {
         format!(
@@ -72,7 +72,7 @@ fn newer_writes(here: &StoppedNode, survey: &Survey) -> Option<String> {
     })
 }
 
-fn other_cluster(here: &StoppedNode, survey: &Survey) -> Option<String> {
+fn other_cluster(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
     if let Some(names) = names(survey, |member| member.reply == MemberReply::Removed) {
         return Some(format!(
             "according to {names}, the cluster has removed {} and continued without it: run this on a member",
@@ -86,7 +86,7 @@ fn other_cluster(here: &StoppedNode, survey: &Survey) -> Option<String> {
     ))
 }
 
-fn missing_key(here: &StoppedNode, survey: &Survey) -> Option<String> {
+fn missing_key(here: &StoppedNode, survey: &MemberSurvey) -> Option<String> {
     survey.lacks_sealing_key.then(|| {
         format!(
             "{} lacks the sealing key, so it could neither admit hosts nor renew certificates: run this on another \
@@ -105,7 +105,7 @@ fn refuse(reasons: impl IntoIterator<Item = (Option<String>, &'static str)>) -> 
 
 impl Risks {
     /// Checks the replies. `here`: the node of this host.
-    pub(super) fn check(&self, here: &StoppedNode, survey: &Survey) -> anyhow::Result<()> {
+    pub(super) fn check(&self, here: &StoppedNode, survey: &MemberSurvey) -> anyhow::Result<()> {
         let majority = working_majority(here, survey).filter(|_| !self.allow_ending_majority);
         let recovered = other_cluster(here, survey).filter(|_| !self.allow_two_clusters);
         // The advice to run the command on another host would be wrong while a cluster works.
@@ -123,8 +123,8 @@ impl Risks {
 
     /// Checks the replies of the former members before a node starts that an interrupted command has made the only voter. The last entry
     /// of `here` is that of the take-over.
-    pub(super) fn check_repeated(&self, here: &StoppedNode, survey: &Survey) -> anyhow::Result<()> {
-        let has_more = |member: &AskedMember| last_of(member).is_some_and(|last| last.index >= here.last.index);
+    pub(super) fn check_repeated(&self, here: &StoppedNode, survey: &MemberSurvey) -> anyhow::Result<()> {
+        let has_more = |member: &SurveyedMember| last_of(member).is_some_and(|last| last.index >= here.last.index);
         let newer = names(survey, has_more).filter(|_| !self.allow_lost_writes).map(|names| {
             format!(
                 "since the interrupted take-over, {names} answered with newer writes: do not start this node, and run \
@@ -136,8 +136,8 @@ impl Risks {
     }
 
     /// Checks that the members that answered before this node was stopped still answer. `again`: their second replies.
-    pub(super) fn check_again(&self, again: &Survey) -> anyhow::Result<()> {
-        let is_gone = |member: &AskedMember| silence_of(member).is_some();
+    pub(super) fn check_again(&self, again: &MemberSurvey) -> anyhow::Result<()> {
+        let is_gone = |member: &SurveyedMember| silence_of(member).is_some();
         let why = names(again, is_gone).filter(|_| !self.allow_two_clusters).map(|names| {
             format!("{names} stopped answering just now, so another take-over may have begun there: run this on one host only")
         });
@@ -146,7 +146,7 @@ impl Risks {
 
     /// Checks that no member is stopped on a host that is up, because a take-over looks like that. `is_known`: whether the user has
     /// accounted for the member with this name.
-    pub(super) fn check_silent(&self, survey: &Survey, is_known: impl Fn(&str) -> bool) -> anyhow::Result<()> {
+    pub(super) fn check_silent(&self, survey: &MemberSurvey, is_known: impl Fn(&str) -> bool) -> anyhow::Result<()> {
         let why = survey.members.iter().find_map(|member| {
             let (name, why) = (&member.name, silence_of(member)?);
             let is_up = !matches!(member.reply, MemberReply::Unreachable(_));
@@ -195,10 +195,10 @@ mod tests {
         };
         let asked = |ArchivedMember { id, name, voter, .. }| {
             let reply = replies.iter().find(|(of, _)| *of == id).map_or_else(off, |(_, reply)| reply.clone());
-            AskedMember { name, voter, reply }
+            SurveyedMember { name, voter, reply }
         };
         let members = (1..=5).filter(|other| *other != id).map(member).map(asked).collect();
-        let survey = Survey {
+        let survey = MemberSurvey {
             data_dir: String::new(),
             cluster_id: String::new(),
             node_id: id,

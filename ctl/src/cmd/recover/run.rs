@@ -15,7 +15,7 @@ use crate::{
 };
 use konsul_api::{
     archive::ArchivedMember,
-    recover::{MemberReply, RecoverPlan, StoppedNode, Survey},
+    recover::{MemberReply, MemberSurvey, RecoverPlan, StoppedNode},
 };
 use std::path::PathBuf;
 
@@ -99,7 +99,7 @@ pub(super) async fn run(run: &Run, context: &Context) -> anyhow::Result<Exit> {
 
 /// Checks the space for the copy of the data, in a dry run and before the node is stopped. For a node that is stopped already, the copy is
 /// tried instead: on some file systems it takes no space.
-fn check_space(survey: &Survey) -> anyhow::Result<()> {
+fn check_space(survey: &MemberSurvey) -> anyhow::Result<()> {
     if survey.missing_bytes == 0 {
         return Ok(());
     }
@@ -153,7 +153,7 @@ impl Run {
     }
 
     /// Asks the other members while this node is stopped. After an `earlier` survey, only those that answered are asked again.
-    fn survey(&self, here: &StoppedNode, earlier: Option<Survey>) -> anyhow::Result<Survey> {
+    fn survey(&self, here: &StoppedNode, earlier: Option<MemberSurvey>) -> anyhow::Result<MemberSurvey> {
         let Some(mut survey) = earlier else { return self.node.survey(&here.members) };
         let has_answered =
             |member: &&ArchivedMember| survey.members.iter().any(|it| it.name == member.name && last_of(it).is_some());
@@ -166,7 +166,7 @@ impl Run {
     }
 
     /// Decides whether this node continues. `here`: the node on this host. `ask`: returns the replies of the other members.
-    fn decide(&self, here: &StoppedNode, ask: impl FnOnce() -> anyhow::Result<Survey>) -> anyhow::Result<Work> {
+    fn decide(&self, here: &StoppedNode, ask: impl FnOnce() -> anyhow::Result<MemberSurvey>) -> anyhow::Result<Work> {
         let left_behind = here.left_behind.clone().filter(|_| !self.risks.allow_two_clusters);
         let here = &StoppedNode { left_behind, ..here.clone() };
         let is_alone = matches!(here.members.as_slice(), [only] if only.id == here.node_id);
@@ -206,7 +206,7 @@ impl Run {
     }
 
     /// Checks that the user has confirmed the loss of each lost voter.
-    fn check_dead(&self, plan: &RecoverPlan, survey: &Survey) -> anyhow::Result<()> {
+    fn check_dead(&self, plan: &RecoverPlan, survey: &MemberSurvey) -> anyhow::Result<()> {
         let survivor = &plan.survivor.name;
         let is_other =
             |name: &&String| plan.survivor.members.iter().any(|member| member.name == **name && name != &survivor);

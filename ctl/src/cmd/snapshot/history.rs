@@ -16,7 +16,7 @@ use crate::{
 };
 use anyhow::bail;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use konsul_api::{number::to_u64, text::shown_text};
+use konsul_api::{number::to_u64, text::escape_text};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -154,7 +154,7 @@ pub(super) async fn get(args: &Get, context: &Context) -> anyhow::Result<Exit> {
         let printed = if args.raw {
             context.output.raw(&value)
         } else {
-            context.output.line(display::for_reader(&value, shown_text))
+            context.output.line(display::for_reader(&value, escape_text))
         };
         return printed.map(|()| Exit::Done);
     }

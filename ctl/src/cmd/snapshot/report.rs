@@ -14,7 +14,7 @@ use crate::{
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use konsul_api::{
     archive::{
-        BackupDestination, BackupDone, BackupFailure, BackupKind, BackupSettings, BackupStatus, RestorablePeriod,
+        BackupDestination, BackupFailure, BackupKind, BackupSettings, BackupStatus, CompletedBackup, RestorablePeriod,
     },
     cluster::ClusterStatus,
 };
@@ -73,8 +73,8 @@ pub(crate) fn period_in_words(RestorablePeriod { from, until, .. }: &RestorableP
     if from == until { format!("the state of {until}") } else { format!("any point in time from {from} to {until}") }
 }
 
-fn done_in_words(done: Option<&BackupDone>) -> String {
-    let Some(BackupDone { time, index, bytes, node, destination, .. }) = done else {
+fn done_in_words(done: Option<&CompletedBackup>) -> String {
+    let Some(CompletedBackup { time, index, bytes, node, destination, .. }) = done else {
         return "never reported".to_owned();
     };
     let source = node.as_ref().zip(destination.as_ref()).map(|(node, at)| format!(", by {node} in {at}"));

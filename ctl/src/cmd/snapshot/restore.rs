@@ -22,7 +22,7 @@ use crate::{
     exit::{Exit, usage},
     path, prompt, shell,
 };
-use konsul_api::archive::{AclRestoreAnswer, OfflineRestoreAnswer};
+use konsul_api::archive::{AclRestoreResponse, OfflineRestoreResponse};
 use std::path::{Path, PathBuf};
 
 /// `konsulctl snapshot restore`.
@@ -160,7 +160,7 @@ fn into_empty_host(
 ) -> anyhow::Result<Exit> {
     let mut command = konsuld.command(config);
     archive.pass_to(command.args(["data", "restore"]))?;
-    let done: OfflineRestoreAnswer = daemon::answer(&mut command)?;
+    let done: OfflineRestoreResponse = daemon::answer(&mut command)?;
     context.output.result(&done, || {
         let mut notes = vec![summary::newest_write(&done.archive)];
         notes.extend(revived(done.tokens, &done.archive.created));
@@ -225,7 +225,7 @@ async fn restore_acl(archive: &Readable, only: &[String], how: How, context: &Co
         )));
     }
     let path = || only.iter().fold(path::Path::new("/v1/cluster/archive/acl"), |path, name| path.with("only", name));
-    let in_words = |answer: &AclRestoreAnswer| match (answer.restored.as_slice(), answer.dry_run) {
+    let in_words = |answer: &AclRestoreResponse| match (answer.restored.as_slice(), answer.dry_run) {
         ([], _) => "The cluster has them as in the archive; nothing was changed".to_owned(),
         (all, true) => format!("Would restore these, and keep everything else:\n{}", summary::objects(all)),
         (all, false) => format!("Restored these, and kept everything else:\n{}", summary::objects(all)),
@@ -234,7 +234,7 @@ async fn restore_acl(archive: &Readable, only: &[String], how: How, context: &Co
         context.output.note(&in_words(&send(path(), archive, How { dry_run: true, ..how }, context).await?));
         confirm("Restore them?", "restoring changes permissions; use --yes to confirm it", context)?;
     }
-    let answer: AclRestoreAnswer = send(path(), archive, how, context).await?;
+    let answer: AclRestoreResponse = send(path(), archive, how, context).await?;
     context.output.result(&answer, || in_words(&answer))
 }
 

@@ -2,12 +2,12 @@
 //! same lines.
 
 use crate::{duration::now_ms, output};
-use konsul_api::archive::{AclDifference, ArchiveFacts, RestoreAnswer};
+use konsul_api::archive::{AclDifference, ArchiveInfo, RestoreResponse};
 
 /// Maximum number of policies, roles and tokens that are named.
 const NAMED_MAX: usize = 20;
 
-pub(super) fn in_words(answer: &RestoreAnswer) -> String {
+pub(super) fn in_words(answer: &RestoreResponse) -> String {
     let acl = if answer.access_control.is_some() { "" } else { "policies, roles, tokens, " };
     let mut lines = vec![
         newest_write(&answer.archive),
@@ -29,7 +29,7 @@ pub(super) fn in_words(answer: &RestoreAnswer) -> String {
     lines.join("\n")
 }
 
-pub(super) fn newest_write(archive: &ArchiveFacts) -> String {
+pub(super) fn newest_write(archive: &ArchiveInfo) -> String {
     if archive.until.is_empty() {
         return format!("Newest write: before {}", output::with_age(&archive.created, now_ms()));
     }
@@ -37,7 +37,7 @@ pub(super) fn newest_write(archive: &ArchiveFacts) -> String {
 }
 
 /// Warns if the datacenter had another name than `ours`, or may have had one. `ours` is empty if it is unknown.
-pub(super) fn datacenter(archive: &ArchiveFacts, ours: &str) -> Option<String> {
+pub(super) fn datacenter(archive: &ArchiveInfo, ours: &str) -> Option<String> {
     match archive.maker.datacenter.as_deref() {
         name if ours.is_empty() || name == Some(ours) => None,
         Some(name) => Some(format!(
@@ -62,7 +62,7 @@ pub(super) fn objects(all: &[AclDifference]) -> String {
 }
 
 /// Describes the change of access control, or returns `None` if there is none. `was`: "was", or "would be" for a dry run.
-fn access(done: &RestoreAnswer, was: &str) -> Option<String> {
+fn access(done: &RestoreResponse, was: &str) -> Option<String> {
     if done.tokens_left_out > 0 {
         let tokens = done.tokens_left_out;
         return Some(format!(

@@ -12,11 +12,11 @@ use crate::{
     exit::Exit,
     output::{self, Cell},
 };
-use konsul_api::archive::ArchiveFacts;
+use konsul_api::archive::ArchiveInfo;
 use serde_json::json;
 
 /// Formats the properties of an archive for users.
-pub(super) fn fields(facts: &ArchiveFacts) -> String {
+pub(super) fn fields(facts: &ArchiveInfo) -> String {
     let members = facts
         .members
         .iter()

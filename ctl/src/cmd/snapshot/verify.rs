@@ -18,7 +18,7 @@ use crate::{
     context::Context,
     exit::Exit,
 };
-use konsul_api::archive::{BackupKind, VerifyAnswer};
+use konsul_api::archive::{BackupKind, VerifyResponse};
 use std::path::PathBuf;
 
 /// `konsulctl snapshot verify`.
@@ -67,7 +67,7 @@ pub(super) async fn run(args: &VerifyArgs, context: &Context) -> anyhow::Result<
     context.output.result(&verified, || in_words(&verified))
 }
 
-pub(crate) fn in_words(verified: &VerifyAnswer) -> String {
+pub(crate) fn in_words(verified: &VerifyResponse) -> String {
     let took_ms = verified.took_ms;
     format!("{}\nTest restore succeeded in {took_ms} ms: the digest is correct", fields(&verified.archive))
 }

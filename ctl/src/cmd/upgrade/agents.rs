@@ -38,7 +38,7 @@ impl Agents {
             let count = counted(to_u64(names.len()), "agent");
             let shown = names[..names.len().min(NAMES_MAX)].join(", ");
             let more = if names.len() > NAMES_MAX { ", and others that `konsulctl nodes` lists" } else { "" };
-            konsul_api::text::shown_name(format!("version {version} on {count}: {shown}{more}").as_bytes())
+            konsul_api::text::escape_name(format!("version {version} on {count}: {shown}{more}").as_bytes())
         };
         match self {
             Self::Known(by_version) if by_version.is_empty() => None,

@@ -17,7 +17,7 @@ use crate::{
     path::Path,
 };
 use agents::Agents;
-use konsul_api::upgrade::{FinalizeAnswer, UpgradeMember, UpgradeStatus};
+use konsul_api::upgrade::{FinalizeResponse, UpgradeMember, UpgradeStatus};
 use serde::Serialize;
 
 /// `konsulctl upgrade …`.
@@ -111,7 +111,7 @@ fn members(members: &[UpgradeMember]) -> String {
     output::table(&["NODE", "ID", "VOTER", "VERSION", "UNDERSTANDS", ""], members.iter().map(row))
 }
 
-fn finalized(FinalizeAnswer { from, to }: &FinalizeAnswer) -> String {
+fn finalized(FinalizeResponse { from, to }: &FinalizeResponse) -> String {
     if from == to {
         format!("The cluster is at version {to} already: nothing to finalize.")
     } else {

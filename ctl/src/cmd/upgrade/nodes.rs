@@ -4,7 +4,7 @@
 //! version, and the node need not serve HTTP to other hosts. Without SSH it is this program.
 
 use super::hosts::{self, Hosts};
-use konsul_api::cluster::{ErrorAnswer, Member};
+use konsul_api::cluster::{ErrorResponse, Member};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::process::{Command, Output, Stdio};
 
@@ -56,7 +56,7 @@ impl Answer {
     pub(super) fn text(&self) -> String {
         let (stdout, stderr) = (String::from_utf8_lossy(&self.0.stdout), String::from_utf8_lossy(&self.0.stderr));
         let stderr = match serde_json::from_str(&stderr) {
-            Ok(ErrorAnswer { error }) => error,
+            Ok(ErrorResponse { error }) => error,
             Err(_) => stderr.into_owned(),
         };
         let lines = stdout.lines().chain(stderr.lines()).map(str::trim).filter(|line| !line.is_empty());

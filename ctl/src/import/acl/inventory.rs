@@ -12,7 +12,7 @@ use crate::{
     json::{elements, text},
 };
 use hyper::{StatusCode, header::HeaderValue};
-use konsul_api::acl::{Authorization, ModeAnswer};
+use konsul_api::acl::{Authorization, ModeResponse};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -100,7 +100,7 @@ impl Settings {
         let datacenter = Datacenters::read(cluster).await?.own;
         let mode = cluster.ask_or(&ApiRequest::get("/v1/acl/mode"), StatusCode::NOT_FOUND).await?;
         if mode.status != StatusCode::NOT_FOUND {
-            let ModeAnswer { key_list, .. } = mode.json().await?;
+            let ModeResponse { key_list, .. } = mode.json().await?;
             return Ok(Self { datacenter, is_consul: false, allows_by_default: false, key_list });
         }
         let agent: Value = cluster.get("/v1/agent/self").await?;

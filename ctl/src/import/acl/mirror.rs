@@ -17,7 +17,7 @@ use crate::{
     import::transfer::{self, Item, Report},
     json::{only, text},
 };
-use konsul_api::acl::{Mode, ModeAnswer, ModeRequest};
+use konsul_api::acl::{Mode, ModeRequest, ModeResponse};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -97,14 +97,14 @@ fn content(object: &Object) -> String {
 }
 
 async fn enforce(key_list: bool, konsul: &Client) -> anyhow::Result<()> {
-    let now: ModeAnswer = konsul.get("/v1/acl/mode").await?;
+    let now: ModeResponse = konsul.get("/v1/acl/mode").await?;
     if !now.bootstrapped {
         // Otherwise any client could create the first token. Consul lacks this one, so it is deleted again.
         konsul.json::<Value>(&ApiRequest::put("/v1/acl/bootstrap?mode=on")).await?;
     }
     if now.mode != Mode::On || now.key_list != key_list {
         let wanted = ModeRequest { mode: Mode::On, administration: None, key_list: Some(key_list) };
-        konsul.json::<ModeAnswer>(&ApiRequest::put("/v1/acl/mode").json(&wanted)?).await?;
+        konsul.json::<ModeResponse>(&ApiRequest::put("/v1/acl/mode").json(&wanted)?).await?;
     }
     Ok(())
 }

@@ -54,7 +54,7 @@ impl Finding {
     }
 
     pub(crate) fn line(&self) -> String {
-        format!("{}: {}", konsul_api::text::shown_name(self.what.as_bytes()), self.detail)
+        format!("{}: {}", konsul_api::text::escape_name(self.what.as_bytes()), self.detail)
     }
 }
 

@@ -21,7 +21,7 @@ use crate::{
 use anyhow::ensure;
 use hyper::header::HeaderValue;
 use konsul_api::{
-    acl::{Mode, ModeAnswer, description_for_way_back},
+    acl::{Mode, ModeResponse, rollback_token_description},
     kv::KvEntry,
 };
 use serde_json::{Value, json};
@@ -88,7 +88,7 @@ impl ClusterCopy for ToConsul<'_> {
         let mut losses = Losses::of(LossKind::Sessions, keys::bound_to_checks(konsul).await?);
         if scope.state.accessor.is_some() {
             Box::pin(create_tokens(scope, consul)).await?;
-        } else if konsul.get::<ModeAnswer>("/v1/acl/mode").await?.mode != Mode::Off {
+        } else if konsul.get::<ModeResponse>("/v1/acl/mode").await?.mode != Mode::Off {
             losses.add(
                 LossKind::Acl,
                 ["access control: it is off in Consul, so every client may do everything".to_owned()],
@@ -131,7 +131,7 @@ async fn create_tokens(scope: &Scope<'_>, consul: &Client) -> anyhow::Result<()>
         let services = [&in_consul, &in_konsul].into_iter().filter_map(|all| all.get(name)).flatten();
         let rule = |kind: &str, name: &str| format!("{kind} {} {{ policy = \"write\" }}\n", Value::from(name));
         let rules: String = services.map(|service| rule("service", service)).chain([rule("node", name)]).collect();
-        let about = description_for_way_back(name);
+        let about = rollback_token_description(name);
         let policy = json!({ "Name": policy_name, "Description": about, "Rules": rules });
         let known = policies.iter().find(|known| known["Name"] == policy["Name"]);
         let path = known.map_or_else(|| "/v1/acl/policy".to_owned(), |it| format!("/v1/acl/policy/{}", text(it, "ID")));

@@ -18,7 +18,7 @@ use crate::{
 };
 use anyhow::Context as _;
 use konsul_api::{
-    acl::description_for_way_back,
+    acl::rollback_token_description,
     join_token::{JoinTokenInfo, JoinTokenState},
 };
 use serde_json::Value;
@@ -60,7 +60,7 @@ pub(super) async fn revoke_join_tokens(konsul: &Client) -> anyhow::Result<()> {
 pub(super) async fn delete_tokens(konsul: &Client) -> anyhow::Result<()> {
     let hosts = record::reports(konsul).await?.into_keys();
     let own: Vec<String> =
-        hosts.map(|name| description_for_way_back(&name)).chain([TOKEN_DESCRIPTION.into()]).collect();
+        hosts.map(|name| rollback_token_description(&name)).chain([TOKEN_DESCRIPTION.into()]).collect();
     delete_described(&own, konsul).await
 }
 
@@ -68,7 +68,7 @@ pub(crate) async fn delete_tokens_of_removed_hosts(konsul: &Client) -> anyhow::R
     let hosts = record::reports(konsul).await?.into_keys();
     let joined = record::joined(konsul).await?;
     let own: Vec<String> =
-        hosts.filter(|name| !joined.contains(name)).map(|name| description_for_way_back(&name)).collect();
+        hosts.filter(|name| !joined.contains(name)).map(|name| rollback_token_description(&name)).collect();
     if own.is_empty() { Ok(()) } else { delete_described(&own, konsul).await }
 }
 

@@ -22,7 +22,7 @@ fn closed_log(seed: u64) -> History {
 fn with_changed_byte(history: &mut History, name: &str, at: usize) -> Result<Model, OpenError> {
     let old = history.disk.content(name)[at];
     history.disk.overwrite(name, at, &[old ^ 0x20]);
-    let opened = history.open().map(|running| History::found(&running).unwrap());
+    let opened = history.open().map(|running| History::read_back(&running).unwrap());
     history.disk.overwrite(name, at, &[old]);
     opened
 }
@@ -94,7 +94,7 @@ pub(super) fn damage_shortens_the_log() -> bool {
 
 /// Whether a log opens whose last write is torn, and held a value with the bytes of a batch. The client that wrote the value
 /// knows the format, but not the random number of the log.
-pub(super) fn a_forged_batch_is_passed_over() -> bool {
+pub(super) fn ignores_forged_batch() -> bool {
     let mut history = History::new(9);
     let mut running = history.open().unwrap();
     let mut batch = Batch::new();
@@ -119,5 +119,5 @@ pub(super) fn a_forged_batch_is_passed_over() -> bool {
 
 #[test]
 fn a_client_cannot_forge_a_batch_inside_a_value() {
-    assert!(a_forged_batch_is_passed_over());
+    assert!(ignores_forged_batch());
 }

@@ -25,7 +25,7 @@ struct Machine {
     durable_names: BTreeMap<String, u64>,
     changes: Vec<Change>,
     /// Operations until the power is cut.
-    until_cut: Option<u32>,
+    ops_until_power_cut: Option<u32>,
     /// One in so many flushes fails.
     failing_flushes: Option<u32>,
     free_bytes: u64,
@@ -47,7 +47,7 @@ struct Content {
     /// Sectors whose flush failed: the cache calls them clean.
     lost: BTreeSet<usize>,
     /// Sectors that the device has space for.
-    backed: BTreeSet<usize>,
+    allocated: BTreeSet<usize>,
 }
 
 enum Change {
@@ -62,8 +62,8 @@ fn power_is_cut() -> io::Error {
 
 impl Machine {
     /// Each operation may be the last one, and has then not happened.
-    fn operate(&mut self) -> io::Result<()> {
-        match &mut self.until_cut {
+    fn count_operation(&mut self) -> io::Result<()> {
+        match &mut self.ops_until_power_cut {
             Some(0) => Err(power_is_cut()),
             Some(left) => {
                 *left -= 1;
@@ -114,7 +114,7 @@ impl SimulatedDisk {
             names: BTreeMap::new(),
             durable_names: BTreeMap::new(),
             changes: Vec::new(),
-            until_cut: None,
+            ops_until_power_cut: None,
             failing_flushes: None,
             free_bytes: u64::MAX / 2,
             copies_on_write: false,
@@ -129,7 +129,7 @@ impl SimulatedDisk {
 
     /// Cuts the power after so many more operations.
     pub(super) fn cut_after(&self, operations: u32) {
-        self.machine().until_cut = Some(operations);
+        self.machine().ops_until_power_cut = Some(operations);
     }
 
     /// One in so many flushes of a file fails; `None`: none.
@@ -159,7 +159,7 @@ impl SimulatedDisk {
     /// The process ended and the machine did not: everything in the page cache is still there.
     pub(super) fn restart_process(&self) {
         let mut machine = self.machine();
-        machine.until_cut = None;
+        machine.ops_until_power_cut = None;
         machine.free_unnamed();
     }
 
@@ -168,7 +168,7 @@ impl SimulatedDisk {
     pub(super) fn restart_machine(&self) {
         let mut guard = self.machine();
         let machine = &mut *guard;
-        machine.until_cut = None;
+        machine.ops_until_power_cut = None;
         let happened = machine.random.random_range(0..=machine.changes.len());
         let mut names = machine.durable_names.clone();
         for change in machine.changes.drain(..).take(happened) {
@@ -188,10 +188,10 @@ impl SimulatedDisk {
                 if end > content.durable.len() || !machine.random.random_bool(keeps) {
                     continue;
                 }
-                if !content.backed.contains(&sector) {
+                if !content.allocated.contains(&sector) {
                     let Some(left) = machine.free_sectors.checked_sub(1) else { continue };
                     machine.free_sectors = left;
-                    content.backed.insert(sector);
+                    content.allocated.insert(sector);
                 }
                 let torn = if machine.random.random_bool(0.05) { (end - begin) / 2 } else { 0 };
                 content.durable[begin..end - torn].copy_from_slice(&content.cached[begin..end - torn]);
@@ -238,11 +238,11 @@ pub(super) struct SimulatedFile {
 impl SimulatedFile {
     fn with<R>(&self, act: impl FnOnce(&mut Machine, &mut Content) -> io::Result<R>) -> io::Result<R> {
         let mut machine = self.machine.lock().unwrap();
-        machine.operate()?;
+        machine.count_operation()?;
         let mut content = machine.files.remove(&self.id).unwrap_or_default();
-        let answer = act(&mut machine, &mut content);
+        let response = act(&mut machine, &mut content);
         machine.files.insert(self.id, content);
-        answer
+        response
     }
 }
 
@@ -251,20 +251,20 @@ impl Disk for SimulatedDisk {
 
     fn names(&self) -> io::Result<Vec<String>> {
         let mut machine = self.machine();
-        machine.operate()?;
+        machine.count_operation()?;
         Ok(machine.names.keys().cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<SimulatedFile> {
         let mut machine = self.machine();
-        machine.operate()?;
+        machine.count_operation()?;
         let id = *machine.names.get(name).ok_or(io::ErrorKind::NotFound)?;
         Ok(SimulatedFile { machine: self.0.clone(), id })
     }
 
     fn create(&self, name: &str) -> io::Result<SimulatedFile> {
         let mut machine = self.machine();
-        machine.operate()?;
+        machine.count_operation()?;
         let id = machine.next_file;
         machine.next_file += 1;
         machine.files.insert(id, Content::default());
@@ -283,7 +283,7 @@ impl Disk for SimulatedDisk {
 
     fn sync(&self) -> io::Result<()> {
         let mut machine = self.machine();
-        machine.operate()?;
+        machine.count_operation()?;
         machine.flushes += 1;
         machine.durable_names = machine.names.clone();
         machine.changes.clear();
@@ -298,7 +298,7 @@ impl Disk for SimulatedDisk {
 impl SimulatedDisk {
     fn change(&self, change: Change, existing: &str) -> io::Result<()> {
         let mut machine = self.machine();
-        machine.operate()?;
+        machine.count_operation()?;
         if !machine.names.contains_key(existing) {
             return Err(io::ErrorKind::NotFound.into());
         }
@@ -359,13 +359,13 @@ impl DiskFile for SimulatedFile {
             let fails = machine.failing_flushes.is_some_and(|one_in| machine.random.random_ratio(1, one_in));
             let (mut is_full, mut has_written) = (false, false);
             for sector in std::mem::take(&mut content.dirty) {
-                is_full |= machine.free_sectors == 0 && !content.backed.contains(&sector);
+                is_full |= machine.free_sectors == 0 && !content.allocated.contains(&sector);
                 if is_full || (fails && machine.random.random_bool(0.5)) {
                     content.lost.insert(sector);
                     continue;
                 }
                 has_written = true;
-                if content.backed.insert(sector) {
+                if content.allocated.insert(sector) {
                     machine.free_sectors -= 1;
                 }
                 let (begin, end) = (sector * SECTOR, ((sector + 1) * SECTOR).min(content.cached.len()));

@@ -5,7 +5,7 @@ use crate::{Batch, Position, WriteError};
 use rand::RngExt;
 
 #[test]
-fn a_full_disk_refuses_a_batch_and_changes_nothing_and_purging_makes_room() {
+fn a_full_disk_refuses_batches_until_a_purge_frees_space() {
     let mut history = History::new(5);
     let mut running = history.open().unwrap();
     running.preparer.finish().unwrap();
@@ -22,7 +22,7 @@ fn a_full_disk_refuses_a_batch_and_changes_nothing_and_purging_makes_room() {
     assert!(matches!(refused, WriteError::Full { .. }), "{refused}");
     assert_eq!(running.log.state().next, next);
     assert!(next > 20, "both segments were used");
-    assert!(running.log.usage().room < SMALL.segment_bytes / 8);
+    assert!(running.log.usage().ready_bytes < SMALL.segment_bytes / 8);
 
     // Without the entry, the purge fits into what is left, and the first segment is used again.
     batch.clear();
@@ -42,7 +42,7 @@ fn a_full_disk_refuses_a_batch_and_changes_nothing_and_purging_makes_room() {
 }
 
 #[test]
-fn a_disk_that_is_full_now_and_then_costs_nothing_but_the_refused_batches() {
+fn an_intermittently_full_disk_loses_only_the_refused_batches() {
     let mut refused = 0;
     for seed in 0..100 {
         let mut history = History::new(seed);
@@ -56,12 +56,12 @@ fn a_disk_that_is_full_now_and_then_costs_nothing_but_the_refused_batches() {
                 Err(error @ WriteError::Failed { .. }) => panic!("seed {seed}: {error:?}"),
             }
         }
-        assert_eq!(History::found(&running).unwrap(), history.acknowledged, "seed {seed}");
+        assert_eq!(History::read_back(&running).unwrap(), history.acknowledged, "seed {seed}");
         drop(running);
         // Opening needs no space.
         history.disk.set_free_bytes(0);
         history.disk.restart_machine();
-        history.begun = history.acknowledged.clone();
+        history.in_flight = history.acknowledged.clone();
         history.recover().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
     assert!(refused > 100, "{refused} batches were refused");
@@ -84,7 +84,7 @@ fn a_batch_that_a_full_copy_on_write_disk_refused_can_be_written_later() {
                 Err(error @ WriteError::Failed { .. }) => panic!("seed {seed}: {error:?}"),
             }
         }
-        assert_eq!(History::found(&running).unwrap(), history.acknowledged, "seed {seed}");
+        assert_eq!(History::read_back(&running).unwrap(), history.acknowledged, "seed {seed}");
         drop(running);
         // A part of the last batch may be on the disk.
         history.disk.restart_machine();

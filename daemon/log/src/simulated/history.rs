@@ -1,7 +1,7 @@
 //! A log and what must be in it, driven at random.
 
 use super::disk::SimulatedDisk;
-use crate::{Batch, Opened, Options, Position, ReadError, Step, WriteError};
+use crate::{Batch, OpenedLog, Options, Position, ReadError, Step, WriteError};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ pub(super) struct Model {
     /// The lowest index that is not purged.
     pub(super) first: u64,
     /// The lowest index that is not committed.
-    pub(super) open: u64,
+    pub(super) first_uncommitted: u64,
     /// The index of the next entry.
     pub(super) next: u64,
 }
@@ -29,36 +29,36 @@ pub(super) struct History {
     /// Everything that was acknowledged.
     pub(super) acknowledged: Model,
     /// The same content with the batch that is being written: after a crash it is there as a whole, or not at all.
-    pub(super) begun: Model,
+    pub(super) in_flight: Model,
 }
 
 /// An open log.
-pub(super) type Running = Opened<SimulatedDisk>;
+pub(super) type OpenLog = OpenedLog<SimulatedDisk>;
 
 impl History {
     pub(super) fn new(seed: u64) -> History {
-        let (acknowledged, begun) = Default::default();
+        let (acknowledged, in_flight) = Default::default();
         History {
             disk: SimulatedDisk::new(seed),
             random: StdRng::seed_from_u64(seed.wrapping_mul(31)),
             acknowledged,
-            begun,
+            in_flight,
         }
     }
 
-    pub(super) fn open(&mut self) -> Result<Running, crate::OpenError> {
-        Opened::open(self.disk.clone(), SMALL, 99, |_| {})
+    pub(super) fn open(&mut self) -> Result<OpenLog, crate::OpenError> {
+        OpenedLog::open(self.disk.clone(), SMALL, 99, |_| {})
     }
 
     /// Writes one random batch, and lets the preparer work now and then.
-    pub(super) fn step(&mut self, running: &mut Running) -> Result<(), WriteError> {
+    pub(super) fn step(&mut self, running: &mut OpenLog) -> Result<(), WriteError> {
         for _ in 0..self.random.random_range(0..4) {
             if !matches!(running.preparer.step(), Ok(Step::More | Step::Urgent)) {
                 break;
             }
         }
         let mut batch = Batch::new();
-        let next = &mut self.begun;
+        let next = &mut self.in_flight;
         *next = self.acknowledged.clone();
         for _ in 0..self.random.random_range(1..4) {
             match self.random.random_range(0..20) {
@@ -67,8 +67,8 @@ impl History {
                     batch.value(0, &vote);
                     next.vote = Some(vote.to_vec());
                 }
-                1 if next.next > next.open => {
-                    let from = self.random.random_range(next.open..next.next);
+                1 if next.next > next.first_uncommitted => {
+                    let from = self.random.random_range(next.first_uncommitted..next.next);
                     batch.truncate(from);
                     next.entries.split_off(&from);
                     next.next = from;
@@ -80,7 +80,7 @@ impl History {
                     batch.purge(&Position { index: upto, id: b"id".to_vec() });
                     next.entries = next.entries.split_off(&(upto + 1));
                     next.first = upto + 1;
-                    next.open = next.open.max(next.first);
+                    next.first_uncommitted = next.first_uncommitted.max(next.first);
                     next.next = next.next.max(next.first);
                 }
                 _ => {
@@ -94,18 +94,18 @@ impl History {
                 }
             }
         }
-        if next.open < next.next {
-            let committed = self.random.random_range(next.open..next.next);
+        if next.first_uncommitted < next.next {
+            let committed = self.random.random_range(next.first_uncommitted..next.next);
             batch.commit(&Position { index: committed, id: b"id".to_vec() });
-            next.open = committed + 1;
+            next.first_uncommitted = committed + 1;
         }
         running.log.write(&mut batch)?;
-        self.acknowledged = self.begun.clone();
+        self.acknowledged = self.in_flight.clone();
         Ok(())
     }
 
     /// Reads the content of the log.
-    pub(super) fn found(running: &Running) -> Result<Model, ReadError> {
+    pub(super) fn read_back(running: &OpenLog) -> Result<Model, ReadError> {
         let state = running.log.state();
         let mut entries = BTreeMap::new();
         let first = state.purged.as_ref().map_or(0, |purged| purged.index + 1);
@@ -113,16 +113,16 @@ impl History {
             entries.insert(index, body.to_vec());
             ControlFlow::Continue(())
         })?;
-        let open = state.committed.as_ref().map_or(0, |committed| committed.index + 1).max(first);
-        Ok(Model { entries, vote: state.value(0).map(<[u8]>::to_vec), first, open, next: state.next })
+        let first_uncommitted = state.committed.as_ref().map_or(0, |committed| committed.index + 1).max(first);
+        Ok(Model { entries, vote: state.value(0).map(<[u8]>::to_vec), first, first_uncommitted, next: state.next })
     }
 
     /// Opens the log after a crash. It must hold what was acknowledged; the batch that was being written may be there.
-    pub(super) fn recover(&mut self) -> Result<Running, String> {
+    pub(super) fn recover(&mut self) -> Result<OpenLog, String> {
         let running = self.open().map_err(|error| format!("refused: {error}"))?;
-        let found = History::found(&running).map_err(|error| format!("unreadable: {error}"))?;
-        if found == self.begun {
-            self.acknowledged = self.begun.clone();
+        let found = History::read_back(&running).map_err(|error| format!("unreadable: {error}"))?;
+        if found == self.in_flight {
+            self.acknowledged = self.in_flight.clone();
         } else if found != self.acknowledged {
             return Err(format!("lost: {:?} instead of {:?}", summary(&found), summary(&self.acknowledged)));
         }
@@ -131,5 +131,5 @@ impl History {
 }
 
 fn summary(model: &Model) -> (u64, u64, u64, usize, Option<&[u8]>) {
-    (model.first, model.open, model.next, model.entries.len(), model.vote.as_deref())
+    (model.first, model.first_uncommitted, model.next, model.entries.len(), model.vote.as_deref())
 }

@@ -6,6 +6,6 @@ mod disk;
 mod full;
 mod history;
 mod mutants;
-mod pace;
 mod readers;
-mod thin;
+mod thin_volume;
+mod write_cost;

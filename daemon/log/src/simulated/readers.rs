@@ -2,7 +2,7 @@
 
 use super::disk::SimulatedDisk;
 use super::history::History;
-use crate::{Batch, Opened, Options, Position};
+use crate::{Batch, OpenedLog, Options, Position};
 use std::ops::ControlFlow;
 
 /// Begins to read, and has everything purged and the segments used again before it goes on; whether it read what was there.
@@ -10,7 +10,8 @@ pub(super) fn read_during_a_purge() -> bool {
     // A segment is longer than what is read at a time, so that the file is read again after the purge. The entries fill the
     // first one, and begin the second.
     let options = Options { segment_bytes: 512 << 10, recycled_max: 2 };
-    let Opened { mut log, reader, mut preparer, .. } = Opened::open(SimulatedDisk::new(6), options, 1, |_| {}).unwrap();
+    let OpenedLog { mut log, reader, mut preparer, .. } =
+        OpenedLog::open(SimulatedDisk::new(6), options, 1, |_| {}).unwrap();
     let mut batch = Batch::new();
     for index in 0..510 {
         batch.entry(index, |out| out.extend_from_slice(&[1; 1000]));
@@ -45,7 +46,7 @@ fn entries_written_after_a_truncation_are_read_instead_of_those_before() {
     let mut running = history.open().unwrap();
     for _ in 0..400 {
         history.step(&mut running).unwrap();
-        assert_eq!(History::found(&running).unwrap(), history.acknowledged);
+        assert_eq!(History::read_back(&running).unwrap(), history.acknowledged);
     }
 }
 

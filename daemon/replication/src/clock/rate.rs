@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Addresses with a bucket of their own. While so many ask, large networks have one in common.
 const ADDRESSES_MAX: usize = 65_536;
 /// Requests between two checks of how many there are.
-const LOOK: u32 = 1024;
+const REQUESTS_PER_SWEEP: u32 = 1024;
 
 /// How often one address may ask.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub struct RateConfig {
 }
 
 /// A limit in force.
-pub struct Rate {
+pub struct RateLimit {
     config: RateConfig,
     /// `None`: requests are not limited.
     buckets: Option<Buckets>,
@@ -45,25 +45,25 @@ enum Source {
 
 struct Buckets {
     limiter: RateLimiter<Source, DashMapStateStore<Source>, MonotonicClock>,
-    until_look: AtomicU32,
-    crowded: AtomicBool,
+    until_sweep: AtomicU32,
+    is_full: AtomicBool,
 }
 
-impl fmt::Debug for Rate {
+impl fmt::Debug for RateLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Rate").field("config", &self.config).finish_non_exhaustive()
     }
 }
 
-impl Rate {
-    pub fn new(config: RateConfig) -> Rate {
+impl RateLimit {
+    pub fn new(config: RateConfig) -> RateLimit {
         let quota = Quota::with_period(config.per / config.times.max(1)).filter(|_| config.times > 0);
         let buckets = quota.map(|quota| Buckets {
             limiter: RateLimiter::new(quota.allow_burst(config.burst), DashMapStateStore::default(), MonotonicClock),
-            until_look: AtomicU32::new(LOOK),
-            crowded: AtomicBool::new(false),
+            until_sweep: AtomicU32::new(REQUESTS_PER_SWEEP),
+            is_full: AtomicBool::new(false),
         });
-        Rate { config, buckets }
+        RateLimit { config, buckets }
     }
 
     pub fn config(&self) -> &RateConfig {
@@ -71,17 +71,17 @@ impl Rate {
     }
 
     /// Counts a request. If it is one too many, returns how long the client should wait.
-    pub fn ask(&self, from: IpAddr) -> Result<(), Duration> {
-        self.limiting(from).map_or(Ok(()), |buckets| buckets.ask(buckets.source(from.to_canonical())))
+    pub fn check(&self, from: IpAddr) -> Result<(), Duration> {
+        self.buckets_for(from).map_or(Ok(()), |buckets| buckets.check(buckets.source(from.to_canonical())))
     }
 
     /// Counts a request of a host that has proved its name. Several such hosts may have one address.
-    pub fn ask_host(&self, name: &Arc<str>, from: IpAddr) -> Result<(), Duration> {
-        self.limiting(from).map_or(Ok(()), |buckets| buckets.ask(Source::Host(name.clone())))
+    pub fn check_host(&self, name: &Arc<str>, from: IpAddr) -> Result<(), Duration> {
+        self.buckets_for(from).map_or(Ok(()), |buckets| buckets.check(Source::Host(name.clone())))
     }
 
     /// Returns the buckets, unless this address has no limit.
-    fn limiting(&self, from: IpAddr) -> Option<&Buckets> {
+    fn buckets_for(&self, from: IpAddr) -> Option<&Buckets> {
         let from = from.to_canonical();
         self.buckets.as_ref().filter(|_| !self.config.exempt.iter().any(|network| network.contains(&from)))
     }
@@ -89,29 +89,29 @@ impl Rate {
 
 impl Buckets {
     fn source(&self, from: IpAddr) -> Source {
-        Source::Address(if self.crowded.load(Ordering::Relaxed) { network(from) } else { household(from) })
+        Source::Address(if self.is_full.load(Ordering::Relaxed) { coarse_prefix(from) } else { client_prefix(from) })
     }
 
-    fn ask(&self, source: Source) -> Result<(), Duration> {
+    fn check(&self, source: Source) -> Result<(), Duration> {
         // It wraps only during a look, and then one more look follows.
-        if self.until_look.fetch_sub(1, Ordering::Relaxed) == 1 {
-            self.look();
+        if self.until_sweep.fetch_sub(1, Ordering::Relaxed) == 1 {
+            self.sweep();
         }
         self.limiter.check_key(&source).map_err(|until| until.wait_time_from(MonotonicClock.now()))
     }
 
-    fn look(&self) {
+    fn sweep(&self) {
         if self.limiter.len() >= ADDRESSES_MAX {
             // Those whose bucket is full again are as good as new.
             self.limiter.retain_recent();
         }
-        self.crowded.store(self.limiter.len() >= ADDRESSES_MAX, Ordering::Relaxed);
-        self.until_look.store(LOOK, Ordering::Relaxed);
+        self.is_full.store(self.limiter.len() >= ADDRESSES_MAX, Ordering::Relaxed);
+        self.until_sweep.store(REQUESTS_PER_SWEEP, Ordering::Relaxed);
     }
 }
 
 /// Returns the address under which all addresses of one client are counted: a customer of IPv6 has 2^64 of them.
-pub fn household(address: IpAddr) -> IpAddr {
+pub fn client_prefix(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(_) => address,
         IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() >> 64 << 64)),
@@ -119,7 +119,7 @@ pub fn household(address: IpAddr) -> IpAddr {
 }
 
 /// One of few: the first 8 bits, or the first 16.
-fn network(address: IpAddr) -> IpAddr {
+fn coarse_prefix(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(address) => IpAddr::V4(Ipv4Addr::from_bits(address.to_bits() >> 24 << 24)),
         IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() >> 112 << 112)),
@@ -130,10 +130,10 @@ fn network(address: IpAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    fn rate(times: u32, burst: u32, exempt: &[&str]) -> Rate {
+    fn rate(times: u32, burst: u32, exempt: &[&str]) -> RateLimit {
         let (per, burst) = (Duration::from_secs(3600), NonZeroU32::new(burst).unwrap());
         let exempt = exempt.iter().map(|network| network.parse().unwrap()).collect();
-        Rate::new(RateConfig { times, per, burst, exempt })
+        RateLimit::new(RateConfig { times, per, burst, exempt })
     }
 
     fn v4(n: u32) -> IpAddr {
@@ -143,21 +143,21 @@ mod tests {
     #[test]
     fn each_address_has_its_own_bucket_and_learns_how_long_to_wait() {
         let rate = rate(60, 3, &[]);
-        let asked: Vec<_> = (0..5).map(|_| rate.ask(v4(1))).collect();
-        assert_eq!(asked[..3], [Ok(()); 3]);
-        for refused in &asked[3..] {
+        let requested: Vec<_> = (0..5).map(|_| rate.check(v4(1))).collect();
+        assert_eq!(requested[..3], [Ok(()); 3]);
+        for refused in &requested[3..] {
             let wait = refused.unwrap_err();
             assert!(wait > Duration::from_secs(55) && wait <= Duration::from_secs(60), "one a minute: {wait:?}");
         }
-        assert_eq!(rate.ask(v4(2)), Ok(()));
+        assert_eq!(rate.check(v4(2)), Ok(()));
     }
 
     #[test]
     fn hosts_behind_one_address_are_counted_separately() {
         let rate = rate(1, 2, &["10.0.0.0/8"]);
-        let ask = |name: &str, from: &str| rate.ask_host(&name.into(), from.parse().unwrap()).is_ok();
+        let ask = |name: &str, from: &str| rate.check_host(&name.into(), from.parse().unwrap()).is_ok();
         assert_eq!([(); 3].map(|()| ask("web1", "192.0.2.1")), [true, true, false]);
-        assert!(ask("web2", "192.0.2.1") && rate.ask("192.0.2.1".parse().unwrap()).is_ok());
+        assert!(ask("web2", "192.0.2.1") && rate.check("192.0.2.1".parse().unwrap()).is_ok());
         assert!(!ask("web1", "192.0.2.9") && ask("web1", "10.0.0.1"));
     }
 
@@ -165,27 +165,27 @@ mod tests {
     fn exempt_addresses_are_never_refused_and_without_a_limit_none_is() {
         let some = rate(1, 1, &["10.0.0.0/8", "::1/128"]);
         for from in ["10.1.2.3", "::ffff:10.1.2.3", "::1"] {
-            assert!((0..100).all(|_| some.ask(from.parse().unwrap()).is_ok()), "{from}");
+            assert!((0..100).all(|_| some.check(from.parse().unwrap()).is_ok()), "{from}");
         }
-        assert!(some.ask(v4(1)).is_ok() && some.ask(v4(1)).is_err());
+        assert!(some.check(v4(1)).is_ok() && some.check(v4(1)).is_err());
         let off = rate(0, 1, &[]);
-        assert!((0..100).all(|_| off.ask(v4(1)).is_ok()));
+        assert!((0..100).all(|_| off.check(v4(1)).is_ok()));
     }
 
     #[test]
-    fn the_addresses_of_one_customer_of_ipv6_share_a_bucket() {
+    fn addresses_of_one_ipv6_prefix_share_a_bucket() {
         let rate = rate(1, 1, &[]);
-        let ask = |from: &str| rate.ask(from.parse().unwrap()).is_ok();
+        let ask = |from: &str| rate.check(from.parse().unwrap()).is_ok();
         assert!(ask("2001:db8:0:1::1") && !ask("2001:db8:0:1:ffff::2") && ask("2001:db8:0:2::1"));
     }
 
     #[test]
     fn the_number_of_remembered_addresses_is_bounded() {
         let rate = rate(1, 1, &[]);
-        let allowed = (0..200_000u32).filter(|n| rate.ask(v4(n.wrapping_mul(0x9e37_79b9))).is_ok()).count();
+        let allowed = (0..200_000u32).filter(|n| rate.check(v4(n.wrapping_mul(0x9e37_79b9))).is_ok()).count();
         assert!(allowed >= ADDRESSES_MAX, "{allowed}");
         let remembered = rate.buckets.as_ref().unwrap().limiter.len();
-        let look = usize::try_from(LOOK).unwrap();
+        let look = usize::try_from(REQUESTS_PER_SWEEP).unwrap();
         assert!(remembered >= ADDRESSES_MAX && remembered <= ADDRESSES_MAX + look + 512, "{remembered}");
     }
 }

@@ -14,7 +14,7 @@ pub struct LogMetrics {
     /// Files that had to be made while a write waited, since the start.
     pub late_segments: Gauge,
     /// Ends that a stop of the machine left unfinished.
-    pub torn: Counter,
+    pub torn_writes: Counter,
 }
 
 impl LogMetrics {
@@ -24,7 +24,7 @@ impl LogMetrics {
             batch_entries: registered(registry, group_sizes(), "raft_log_batch_entries", "Log entries in one flush; it rises with the number of simultaneous writers"),
             segments: metric(registry, "raft_log_segments", "Files of the log; 0: the node is in no cluster yet"),
             late_segments: metric(registry, "raft_log_late_segments", "Files of the log that were not ready when a write needed them, since the start; a steady rise means that the disk is slow or full"),
-            torn: metric(registry, "raft_log_torn", "Starts that found an unfinished write at the end of the log, as after a power failure; no data is lost"),
+            torn_writes: metric(registry, "raft_log_torn", "Starts that found an unfinished write at the end of the log, as after a power failure; no data is lost"),
         }
     }
 }

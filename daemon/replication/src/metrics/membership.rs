@@ -9,7 +9,7 @@ use prometheus_client::registry::Registry;
 pub struct MembershipMetrics {
     pub version: Gauge,
     /// The newest version that this binary understands.
-    pub version_of_program: Gauge,
+    pub supported_version: Gauge,
     /// Tokens that still admit nodes.
     pub join_tokens: Gauge,
 }
@@ -20,7 +20,7 @@ impl MembershipMetrics {
     pub fn new(registry: &mut Registry) -> MembershipMetrics {
         MembershipMetrics {
             version: metric(registry, "cluster_version", "Cluster version that this node has applied; below konsul_program_cluster_version on all nodes, an upgrade is not finalized"),
-            version_of_program: metric(registry, "program_cluster_version", "Newest cluster version that this binary supports; above konsul_cluster_version on all nodes, run konsulctl upgrade finalize"),
+            supported_version: metric(registry, "program_cluster_version", "Newest cluster version that this binary supports; above konsul_cluster_version on all nodes, run konsulctl upgrade finalize"),
             join_tokens: metric(registry, "join_tokens", "Tokens that can still be used to join; revoke those that are not needed"),
         }
     }

@@ -32,10 +32,13 @@ mod storage;
 
 pub use log::LogMetrics;
 pub use membership::{MembershipMetrics, duplicate_processes};
-pub use peer::{Counted, PeerMetrics, PurposeLabel};
-pub use raft::{Applied, Commits, Election, PeerLabel, PeerProgress, ProposalFailure, RaftMetrics, Reads, RoleMetric};
+pub use peer::{GaugeGuard, PeerMetrics, PurposeLabel};
+pub use raft::{
+    AppliedCounters, CommitLatency, Election, PeerLabel, PeerProgress, ProposalFailure, RaftMetrics, ReadCounters,
+    RoleMetric,
+};
 pub use sessions::SessionMetrics;
-pub use storage::{Recovering, SnapshotMetrics, SnapshotOp, StorageMetrics};
+pub use storage::{RecoveryProgress, SnapshotMetrics, SnapshotOp, StorageMetrics};
 
 use konsul_api::sync::lock;
 use prometheus_client::metrics::counter::Counter;
@@ -77,7 +80,7 @@ pub struct ReplicationMetrics {
 #[derive(Debug, Clone)]
 pub struct PeerGauges<V> {
     family: Family<PeerLabel, IntGauge<V, AtomicU64>>,
-    shown: Arc<Mutex<BTreeSet<u64>>>,
+    exported: Arc<Mutex<BTreeSet<u64>>>,
 }
 
 impl<V: Copy> PeerGauges<V>
@@ -89,12 +92,12 @@ where
     where
         Family<PeerLabel, IntGauge<V, AtomicU64>>: Metric,
     {
-        PeerGauges { family: metric(registry, name, help), shown: Arc::default() }
+        PeerGauges { family: metric(registry, name, help), exported: Arc::default() }
     }
 
     /// Shows these and forgets all others.
-    pub fn show(&self, values: &BTreeMap<u64, V>) {
-        let mut shown = lock(&self.shown);
+    pub fn set_all(&self, values: &BTreeMap<u64, V>) {
+        let mut shown = lock(&self.exported);
         for peer in shown.iter().filter(|peer| !values.contains_key(peer)) {
             self.family.remove(&PeerLabel { peer: *peer });
         }

@@ -35,16 +35,16 @@ pub struct RaftMetrics {
     /// Milliseconds from proposal to applied.
     pub apply_latency_ms: Histogram,
     /// Observed by the leader.
-    pub commits: Commits,
+    pub commits: CommitLatency,
     pub fsm_pending: Gauge,
     pub progress_wait_seconds: SecondsGauge,
     pub inflight_bytes: Gauge,
     /// Commands that shared one log entry.
     pub group_commands: Histogram,
     /// Commands proposed by this node and applied.
-    pub applied: Applied,
+    pub applied: AppliedCounters,
     /// Reads that asked for the consistency gate.
-    pub reads: Reads,
+    pub reads: ReadCounters,
     role: Family<OneLabel, Gauge>,
     apply_errors: Family<OneLabel, Counter>,
     elections: Family<OneLabel, Counter>,
@@ -55,14 +55,14 @@ pub struct RaftMetrics {
 
 /// How long entries take from this node's log to a majority; counted while this node leads.
 #[derive(Debug, Clone)]
-pub struct Commits {
+pub struct CommitLatency {
     latency_ms: Histogram,
     is_leader: Gauge,
 }
 
-impl Commits {
+impl CommitLatency {
     /// Whether this node leads.
-    pub fn count(&self) -> bool {
+    pub fn is_recording(&self) -> bool {
         self.is_leader.get() == 1
     }
 
@@ -74,11 +74,11 @@ impl Commits {
 
 /// A counter for each type of command, there from the start: counting takes no lock.
 #[derive(Debug, Clone)]
-pub struct Applied(Vec<(&'static str, Counter)>);
+pub struct AppliedCounters(Vec<(&'static str, Counter)>);
 
 /// A counter for each consistency, there from the start.
 #[derive(Debug, Clone)]
-pub struct Reads {
+pub struct ReadCounters {
     pub stale: Counter,
     pub leader: Counter,
     pub strong: Counter,
@@ -135,10 +135,10 @@ label! {
     }
 }
 
-impl Applied {
-    fn of(family: &Family<OneLabel, Counter>) -> Applied {
+impl AppliedCounters {
+    fn of(family: &Family<OneLabel, Counter>) -> AppliedCounters {
         let counter = |command| family.get_or_create_owned(&[("type", command)]);
-        Applied(Command::LABELS.concat().into_iter().map(|label| (label, counter(label))).collect())
+        AppliedCounters(Command::LABELS.concat().into_iter().map(|label| (label, counter(label))).collect())
     }
 
     /// Counts a command of this type.
@@ -149,10 +149,10 @@ impl Applied {
     }
 }
 
-impl Reads {
-    fn of(family: &Family<OneLabel, Counter>) -> Reads {
+impl ReadCounters {
+    fn of(family: &Family<OneLabel, Counter>) -> ReadCounters {
         let counter = |consistency| family.get_or_create_owned(&[("consistency", consistency)]);
-        Reads { stale: counter("stale"), leader: counter("leader"), strong: counter("strong") }
+        ReadCounters { stale: counter("stale"), leader: counter("leader"), strong: counter("strong") }
     }
 }
 
@@ -183,13 +183,13 @@ impl RaftMetrics {
             replication_lag: PeerGauges::new(registry, "raft_replication_lag", "Entries the peer is behind the leader; a steady rise means it cannot keep up"),
             replication_lag_seconds: PeerGauges::new(registry, "raft_replication_lag_seconds", "Age of the leader's first entry that the peer does not have; a steady rise means that the peer cannot keep up"),
             apply_latency_ms: registered(registry, latency_ms(), "raft_apply_latency_ms", "Milliseconds that a client waits for a write"),
-            commits: Commits {
+            commits: CommitLatency {
                 latency_ms: registered(registry, latency_ms(), "raft_commit_latency_ms", "Milliseconds from append to acknowledged by a majority"),
                 is_leader: is_leader.clone(),
             },
             is_leader,
-            applied: Applied::of(&metric(registry, "raft_apply", "Commands sent through this node and applied, by type; the sum over the cluster is all of them")),
-            reads: Reads::of(&metric(registry, "raft_reads", "Reads by consistency; strong reads cost messages to a majority")),
+            applied: AppliedCounters::of(&metric(registry, "raft_apply", "Commands sent through this node and applied, by type; the sum over the cluster is all of them")),
+            reads: ReadCounters::of(&metric(registry, "raft_reads", "Reads by consistency; strong reads cost messages to a majority")),
             apply_errors: series(registry, "raft_apply_errors", "Proposals that were not applied, by reason; timeout means the outcome is unknown", "reason", ProposalFailure::ALL.map(ProposalFailure::word)),
             group_commands: registered(registry, group_sizes(), "raft_group_commands", "Commands of this node's clients in one log entry; it rises with the number of simultaneous writers"),
             fsm_pending: metric(registry, "raft_fsm_pending", "Committed entries not yet applied; a rise means applying is the bottleneck"),
@@ -219,18 +219,18 @@ impl RaftMetrics {
     }
 
     /// Shows how far the members are; nodes that are no members are forgotten.
-    pub fn show_peers(&self, members: &[PeerProgress]) {
+    pub fn set_peers(&self, members: &[PeerProgress]) {
         let lag = members.iter().filter_map(|member| Some((member.peer, member.lag?)));
         let seconds = |of: fn(&PeerProgress) -> Option<Duration>| {
             members.iter().filter_map(move |member| Some((member.peer, of(member)?.as_secs_f64()))).collect()
         };
-        self.replication_lag.show(&lag.collect());
-        self.replication_lag_seconds.show(&seconds(|member| member.lag_time));
-        self.last_contact_seconds.show(&seconds(|member| member.last_contact));
+        self.replication_lag.set_all(&lag.collect());
+        self.replication_lag_seconds.set_all(&seconds(|member| member.lag_time));
+        self.last_contact_seconds.set_all(&seconds(|member| member.last_contact));
     }
 
     /// Forgets what only a leader knows of its peers.
     pub fn clear_peers(&self) {
-        self.show_peers(&[]);
+        self.set_peers(&[]);
     }
 }

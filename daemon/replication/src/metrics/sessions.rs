@@ -9,10 +9,10 @@ use prometheus_client::registry::Registry;
 #[derive(Debug, Clone)]
 pub struct SessionMetrics {
     pub count: Gauge,
-    client: Counter,
+    ended_by_client: Counter,
     expired: Counter,
-    check: Counter,
-    node: Counter,
+    ended_by_check: Counter,
+    ended_by_node: Counter,
 }
 
 impl SessionMetrics {
@@ -23,16 +23,16 @@ impl SessionMetrics {
         let ended: Family<OneLabel, Counter> = metric(registry, "sessions_ended", "Sessions that ended while this node led, by reason; a rise of expired means that clients die, hang or do not reach the cluster");
         // From the start: a series that appears with its first event hides that event from `rate`.
         let counter = |reason| ended.get_or_create_owned(&[("reason", reason)]);
-        SessionMetrics { count, client: counter("client"), expired: counter("expired"), check: counter("check"), node: counter("node") }
+        SessionMetrics { count, ended_by_client: counter("client"), expired: counter("expired"), ended_by_check: counter("check"), ended_by_node: counter("node") }
     }
 
     /// Counts the end of a session.
     pub fn ended(&self, why: SessionEnd) {
         match why {
-            SessionEnd::Client => self.client.inc(),
+            SessionEnd::Client => self.ended_by_client.inc(),
             SessionEnd::Expired => self.expired.inc(),
-            SessionEnd::Check => self.check.inc(),
-            SessionEnd::Node => self.node.inc(),
+            SessionEnd::Check => self.ended_by_check.inc(),
+            SessionEnd::Node => self.ended_by_node.inc(),
         };
     }
 }

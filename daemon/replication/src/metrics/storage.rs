@@ -1,8 +1,8 @@
 //! Flushes, sizes, snapshots, and the space that is left.
 
 use super::{
-    Commits, Gauge, Histograms, LogMetrics, OneLabel, RaftMetrics, SecondsGauge, TwoLabels, flush_seconds, metric,
-    registered, snapshot_seconds,
+    CommitLatency, Gauge, Histograms, LogMetrics, OneLabel, RaftMetrics, SecondsGauge, TwoLabels, flush_seconds,
+    metric, registered, snapshot_seconds,
 };
 use prometheus_client::metrics::{counter::Counter, family::Family, histogram::Histogram};
 use prometheus_client::registry::Registry;
@@ -15,7 +15,7 @@ pub struct StorageMetrics {
     pub log_fsync_seconds: Histogram,
     pub log: LogMetrics,
     /// How long the leader's log takes to a majority.
-    pub commits: Commits,
+    pub commits: CommitLatency,
     /// Seconds of one commit of the state.
     pub store_commit_seconds: Histogram,
     pub log_size_bytes: Gauge,
@@ -58,12 +58,12 @@ label! {
 
 /// A recovery under way; dropped, it is over, whatever came of it.
 #[derive(Debug)]
-pub struct Recovering {
+pub struct RecoveryProgress {
     read: Gauge,
     left: u64,
 }
 
-impl Recovering {
+impl RecoveryProgress {
     /// So many more bytes were read.
     pub fn advance(&mut self, bytes: u64) {
         let bytes = bytes.min(self.left);
@@ -72,7 +72,7 @@ impl Recovering {
     }
 }
 
-impl Drop for Recovering {
+impl Drop for RecoveryProgress {
     fn drop(&mut self) {
         self.read.inc_by(self.left);
     }
@@ -116,7 +116,7 @@ impl Default for StorageMetrics {
 impl StorageMetrics {
     /// Creates and registers the metrics.
     #[rustfmt::skip]
-    pub fn new(registry: &mut Registry, commits: Commits) -> StorageMetrics {
+    pub fn new(registry: &mut Registry, commits: CommitLatency) -> StorageMetrics {
         let free_pages: Family<OneLabel, Gauge> = metric(registry, "store_free_pages", "Free pages of 4 KiB inside the files of log and state, which are reused before a file grows; many for a long time mean that much was deleted, or that a read stays open");
         StorageMetrics {
             log_fsync_seconds: registered(registry, flush_seconds(), "raft_log_fsync_seconds", "Time of one flush of the log; above 0.1 s the leader may lose its lease"),
@@ -140,13 +140,13 @@ impl StorageMetrics {
     }
 
     /// So many bytes are read from now on.
-    pub fn recovering(&self, bytes: u64) -> Recovering {
+    pub fn begin_recovery(&self, bytes: u64) -> RecoveryProgress {
         self.recovery_bytes.inc_by(bytes);
-        Recovering { read: self.recovery_read_bytes.clone(), left: bytes }
+        RecoveryProgress { read: self.recovery_read_bytes.clone(), left: bytes }
     }
 
     /// Bytes that were read, and that had to be, by all recoveries since the start.
-    pub fn recovered(&self) -> (u64, u64) {
+    pub fn recovery_progress(&self) -> (u64, u64) {
         (self.recovery_read_bytes.get(), self.recovery_bytes.get())
     }
 }

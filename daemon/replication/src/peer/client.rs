@@ -12,7 +12,7 @@ use super::protocol::{Kind, Purpose};
 use super::snapshot::{self, SendError};
 use crate::metrics::{PeerLabel, SnapshotOp};
 use crate::raft_types::{
-    AppendEntriesRequest, AppendEntriesResponse, FLUSH_MAX, NodeInfo, RESPONSE_TIMEOUT_MIN, SnapshotResponse,
+    AppendEntriesRequest, AppendEntriesResponse, FLUSH_TIME_MAX, NodeInfo, RESPONSE_TIMEOUT_MIN, SnapshotResponse,
     TransferLeaderRequest, TransferLeaderResponse, TypeConfig, VOTE_TIMEOUT, Vote, VoteRequest, VoteResponse,
 };
 use crate::storage::SnapshotFile;
@@ -31,16 +31,16 @@ use std::time::{Duration, Instant};
 /// Shortest time limit for an append with entries. openraft grants one heartbeat interval. A follower whose disk takes
 /// longer would receive the same megabyte again and again, and fall further behind. A follower that is gone, not slow,
 /// is detected by TCP before that.
-const APPEND_TIMEOUT_MIN: Duration = FLUSH_MAX;
+const APPEND_TIMEOUT_MIN: Duration = FLUSH_TIME_MAX;
 /// How long a commit index without entries waits for the next entries, which then carry it. A read on a follower ends this wait.
 const COMMIT_WAIT: Duration = Duration::from_millis(1);
 /// The same while entries follow each other this closely. So a follower applies the last entries while its disk flushes the next ones.
 const COMMIT_WAIT_BUSY: Duration = Duration::from_millis(5);
 /// Bytes of entries in one request. Further entries are sent with the next request.
 const APPEND_BYTES_MAX: usize = 32 << 20;
-/// First pause before openraft tries again. With [`BACKOFF_MAX`], a healed link is used again within a second.
-const BACKOFF_FIRST: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// First pause before openraft tries again. With [`RETRY_BACKOFF_MAX`], a healed link is used again within a second.
+const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(50);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Sends openraft's requests to one node.
 #[derive(Debug)]
@@ -71,17 +71,17 @@ impl RaftNetworkFactory<TypeConfig> for Pool {
 }
 
 type RpcError = RPCError<TypeConfig>;
-type AppendAnswers<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>;
+type AppendResponses<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>;
 
 impl PeerClient {
     /// Reconnects the append link if the node's address has changed since this client was created.
-    fn follow(&mut self) {
-        if !self.pool.leads_to(&self.append, self.node_id) {
+    fn refresh_address(&mut self) {
+        if !self.pool.is_link_current(&self.append, self.node_id) {
             self.append = self.pool.link(self.node_id, &self.info, Purpose::Append);
         }
     }
 
-    fn failed(&self, action: RPCTypes, limit: Duration, error: &LinkError) -> RpcError {
+    fn rpc_error(&self, action: RPCTypes, limit: Duration, error: &LinkError) -> RpcError {
         match error {
             LinkError::TimedOut { .. } => RPCError::Timeout(Timeout {
                 action,
@@ -96,16 +96,16 @@ impl PeerClient {
             | LinkError::Receive(_)
             | LinkError::TooLong(_)
             | LinkError::Failed(_)
-            | LinkError::OutOfTurn(_) => unreachable_node(self.node_id, &chain(error)),
+            | LinkError::UnexpectedFrame(_) => unreachable_node(self.node_id, &chain(error)),
         }
     }
 
-    fn decoded<T>(&self, answer: Result<T, DecodeError>) -> Result<T, RpcError> {
-        answer.map_err(|error| unreachable_node(self.node_id, &format!("its response is malformed: {error}")))
+    fn decoded<T>(&self, response: Result<T, DecodeError>) -> Result<T, RpcError> {
+        response.map_err(|error| unreachable_node(self.node_id, &format!("its response is malformed: {error}")))
     }
 
     /// Sends a request over the vote connection. It outlives this client, because openraft creates a new client for each vote.
-    async fn ask(
+    async fn call_vote_link(
         &self,
         kind: Kind,
         action: RPCTypes,
@@ -114,8 +114,8 @@ impl PeerClient {
     ) -> Result<Bytes, RpcError> {
         let limit = limit.max(RESPONSE_TIMEOUT_MIN);
         let mut link = self.pool.vote_link(self.node_id, &self.info);
-        let answer = link.call(kind, |out| with_writer(out, &payload), limit).await;
-        answer.map_err(|error| self.failed(action, limit, &error))
+        let response = link.call(kind, |out| with_writer(out, &payload), limit).await;
+        response.map_err(|error| self.rpc_error(action, limit, &error))
     }
 }
 
@@ -139,37 +139,37 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 "the member needs log entries that no longer exist, so it gets a snapshot",
             ));
         }
-        let patience = if heartbeat { RESPONSE_TIMEOUT_MIN } else { APPEND_TIMEOUT_MIN };
-        let limit = option.soft_ttl().max(patience);
+        let election_grace = if heartbeat { RESPONSE_TIMEOUT_MIN } else { APPEND_TIMEOUT_MIN };
+        let limit = option.soft_ttl().max(election_grace);
         let interval = if heartbeat { option.hard_ttl() } else { limit };
         let (mut sent, began) = (0, Instant::now());
-        self.pool.tells_committed(rpc.leader_commit.map_or(0, |id| id.index));
-        self.follow();
-        let standing = self.pool.standing();
-        let answer = {
+        self.pool.record_sent_commit(rpc.leader_commit.map_or(0, |id| id.index));
+        self.refresh_address();
+        let standing = self.pool.quorum_status();
+        let response = {
             let payload = |out: &mut Vec<u8>| sent = codec::put_append(out, (&rpc, standing), APPEND_BYTES_MAX);
             self.append.call_repeating(Kind::Append, payload, interval, limit).await
         };
-        let answer = answer.map_err(|error| self.failed(RPCTypes::AppendEntries, limit, &error))?;
+        let response = response.map_err(|error| self.rpc_error(RPCTypes::AppendEntries, limit, &error))?;
         if heartbeat {
             let rtt = &self.pool.metrics().rtt_seconds;
             rtt.get_or_create(&PeerLabel { peer: self.node_id }).observe(began.elapsed().as_secs_f64());
         }
-        let answer = match self.decoded(codec::append_answer(&answer))? {
+        let response = match self.decoded(codec::append_response(&response))? {
             AppendEntriesResponse::Success if sent < rpc.entries.len() => {
                 AppendEntriesResponse::PartialSuccess(Some(rpc.entries[sent - 1].log_id))
             }
-            answer => answer,
+            response => response,
         };
-        let acknowledged = match &answer {
+        let acknowledged = match &response {
             AppendEntriesResponse::Success => Some(rpc.entries.last().map(|entry| entry.log_id).max(rpc.prev_log_id)),
             AppendEntriesResponse::PartialSuccess(last) => Some(*last),
             AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
         };
         if let Some(last) = acknowledged {
-            self.pool.disks().saw(self.node_id, DiskState { vote: Some(rpc.vote.leader_id), last });
+            self.pool.disks().record(self.node_id, DiskState { vote: Some(rpc.vote.leader_id), last });
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Sends one request after the other. openraft has a request for each new commit index, but under load the next entries follow at once.
@@ -177,7 +177,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &'s mut self,
         requests: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<AppendAnswers<'s>, RpcError>>
+    ) -> BoxFuture<'s, Result<AppendResponses<'s>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest> + OptionalSend + Unpin + 'static,
     {
@@ -191,7 +191,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                     tokio::select! {
                         // The response to this request also answers the one before.
                         next = requests.next() => request = next.unwrap_or(request),
-                        () = pool.commit_is_urgent() => {}
+                        () = pool.until_commit_urgent() => {}
                         () = tokio::time::sleep(wait) => {}
                     }
                 }
@@ -207,18 +207,19 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 
     async fn vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, RpcError> {
         let payload = |out: &mut Writer| codec::put_vote(out, &rpc);
-        let answer = self.ask(Kind::Vote, RPCTypes::Vote, payload, option.soft_ttl().max(VOTE_TIMEOUT)).await?;
-        let answer = self.decoded(codec::vote_answer(&answer))?;
+        let response =
+            self.call_vote_link(Kind::Vote, RPCTypes::Vote, payload, option.soft_ttl().max(VOTE_TIMEOUT)).await?;
+        let response = self.decoded(codec::vote_response(&response))?;
         // The node stored its vote on disk before it answered, whether or not it granted this one.
-        self.pool.disks().saw(self.node_id, DiskState::voted(answer.vote.leader_id));
-        Ok(answer)
+        self.pool.disks().record(self.node_id, DiskState::voted(response.vote.leader_id));
+        Ok(response)
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, RpcError> {
         self.pool.allow_pre_vote().map_err(|why| unreachable_node(self.node_id, why))?;
         let payload = |out: &mut Writer| codec::put_vote(out, &rpc);
-        let answer = self.ask(Kind::PreVote, RPCTypes::Vote, payload, option.soft_ttl()).await?;
-        self.decoded(codec::vote_answer(&answer))
+        let response = self.call_vote_link(Kind::PreVote, RPCTypes::Vote, payload, option.soft_ttl()).await?;
+        self.decoded(codec::vote_response(&response))
     }
 
     async fn transfer_leader(
@@ -227,8 +228,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse, RpcError> {
         let payload = |out: &mut Writer| codec::put_transfer(out, &req);
-        let answer = self.ask(Kind::TransferLeader, RPCTypes::TransferLeader, payload, option.soft_ttl()).await?;
-        self.decoded(codec::transfer_answer(&answer))
+        let response =
+            self.call_vote_link(Kind::TransferLeader, RPCTypes::TransferLeader, payload, option.soft_ttl()).await?;
+        self.decoded(codec::transfer_response(&response))
     }
 
     /// Sends a snapshot. The time limit applies to pauses without progress only, so a large snapshot may take as long as it needs.
@@ -240,11 +242,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<SnapshotResponse, StreamingError<TypeConfig>> {
         let stall_max = option.soft_ttl();
-        self.follow();
+        self.refresh_address();
         let target = self.append.target().clone();
         let SnapshotFile { path, len, sha256, continues: _ } = snapshot.snapshot;
         let last = snapshot.meta.last_log_id;
-        self.pool.tells_committed(last.map_or(0, |id| id.index));
+        self.pool.record_sent_commit(last.map_or(0, |id| id.index));
         let begin = SnapshotBegin { vote, meta: snapshot.meta, len, sha256 };
         let send = snapshot::send(self.pool.dialer(), &target, begin, path, stall_max);
         let began = Instant::now();
@@ -254,12 +256,12 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         };
         self.pool.metrics().snapshots.count(SnapshotOp::Send, sent.is_ok(), began.elapsed());
         if let Err(SendError::Read { .. } | SendError::Short { .. } | SendError::Refused(_)) = &sent {
-            self.pool.doubt_snapshot();
+            self.pool.mark_snapshot_suspect();
         }
         if let Ok(SnapshotResponse { vote: now }) = &sent
             && now.leader_id == vote.leader_id
         {
-            self.pool.disks().saw(self.node_id, DiskState { vote: Some(vote.leader_id), last });
+            self.pool.disks().record(self.node_id, DiskState { vote: Some(vote.leader_id), last });
         }
         sent.map_err(|error| match error {
             SendError::Stalled { .. } => StreamingError::Timeout(Timeout {
@@ -273,7 +275,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        let next = |pause: &Duration| Some((*pause * 2).min(BACKOFF_MAX));
-        Some(Backoff::new(std::iter::successors(Some(BACKOFF_FIRST), next)))
+        let next = |pause: &Duration| Some((*pause * 2).min(RETRY_BACKOFF_MAX));
+        Some(Backoff::new(std::iter::successors(Some(RETRY_BACKOFF_MIN), next)))
     }
 }

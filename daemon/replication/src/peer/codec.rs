@@ -2,7 +2,7 @@
 //!
 //! openraft's error types are not sent: an error is a text in a `Failed` frame.
 
-use super::LeaderStanding;
+use super::QuorumStatus;
 use super::frame::with_writer;
 use crate::raft_types::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotMeta, SnapshotResponse, TransferLeaderError,
@@ -40,14 +40,14 @@ fn versioned<'a>(bytes: &'a [u8], what: &'static str) -> Result<Reader<'a>, Deco
 /// least one entry is written. Returns the number of entries written.
 pub(super) fn put_append(
     out: &mut Vec<u8>,
-    (request, standing): (&AppendEntriesRequest, LeaderStanding),
+    (request, standing): (&AppendEntriesRequest, QuorumStatus),
     bytes_max: usize,
 ) -> usize {
     let start = out.len();
     with_writer(out, |out| {
         out.u8(match standing {
-            LeaderStanding::Acknowledged => VERSION,
-            LeaderStanding::CutOff => VERSION_CUT_OFF,
+            QuorumStatus::Acknowledged => VERSION,
+            QuorumStatus::CutOff => VERSION_CUT_OFF,
         });
         stored::put_vote(out, &request.vote);
         stored::put_log_id_opt(out, request.prev_log_id.as_ref());
@@ -72,11 +72,11 @@ pub(super) fn put_append(
 }
 
 /// Decodes an append request. Its entries share the memory of `bytes`.
-pub(super) fn append(bytes: &Bytes) -> Result<(AppendEntriesRequest, LeaderStanding), DecodeError> {
+pub(super) fn append(bytes: &Bytes) -> Result<(AppendEntriesRequest, QuorumStatus), DecodeError> {
     let mut from = Reader::new(bytes);
     let standing = match from.u8("append version")? {
-        VERSION => LeaderStanding::Acknowledged,
-        VERSION_CUT_OFF => LeaderStanding::CutOff,
+        VERSION => QuorumStatus::Acknowledged,
+        VERSION_CUT_OFF => QuorumStatus::CutOff,
         found => {
             let known = u64::from(VERSION_CUT_OFF);
             return Err(DecodeError::Unknown { what: "append version", found: u64::from(found), known });
@@ -100,9 +100,9 @@ const APPEND_PARTIAL: u8 = 1;
 const APPEND_CONFLICT: u8 = 2;
 const APPEND_HIGHER_VOTE: u8 = 3;
 
-pub(super) fn put_append_answer(out: &mut Writer, answer: &AppendEntriesResponse) {
+pub(super) fn put_append_response(out: &mut Writer, response: &AppendEntriesResponse) {
     out.u8(VERSION);
-    match answer {
+    match response {
         AppendEntriesResponse::Success => out.u8(APPEND_SUCCESS),
         AppendEntriesResponse::PartialSuccess(last) => {
             out.u8(APPEND_PARTIAL);
@@ -116,9 +116,9 @@ pub(super) fn put_append_answer(out: &mut Writer, answer: &AppendEntriesResponse
     }
 }
 
-pub(super) fn append_answer(bytes: &[u8]) -> Result<AppendEntriesResponse, DecodeError> {
+pub(super) fn append_response(bytes: &[u8]) -> Result<AppendEntriesResponse, DecodeError> {
     let mut from = versioned(bytes, "append answer version")?;
-    let answer = match from.u8("append answer")? {
+    let response = match from.u8("append answer")? {
         APPEND_SUCCESS => AppendEntriesResponse::Success,
         APPEND_PARTIAL => AppendEntriesResponse::PartialSuccess(stored::log_id_opt(&mut from)?),
         APPEND_CONFLICT => AppendEntriesResponse::Conflict,
@@ -129,7 +129,7 @@ pub(super) fn append_answer(bytes: &[u8]) -> Result<AppendEntriesResponse, Decod
         }
     };
     from.end("append answer")?;
-    Ok(answer)
+    Ok(response)
 }
 
 /// Writes a vote or pre-vote request.
@@ -151,20 +151,20 @@ pub(super) fn vote(bytes: &[u8]) -> Result<VoteRequest, DecodeError> {
     Ok(request)
 }
 
-pub(super) fn put_vote_answer(out: &mut Writer, answer: &VoteResponse) {
+pub(super) fn put_vote_response(out: &mut Writer, response: &VoteResponse) {
     out.u8(VERSION);
-    stored::put_vote(out, &answer.vote);
-    stored::put_log_id_opt(out, answer.last_log_id.as_ref());
-    out.bool(answer.vote_granted);
+    stored::put_vote(out, &response.vote);
+    stored::put_log_id_opt(out, response.last_log_id.as_ref());
+    out.bool(response.vote_granted);
 }
 
-pub(super) fn vote_answer(bytes: &[u8]) -> Result<VoteResponse, DecodeError> {
+pub(super) fn vote_response(bytes: &[u8]) -> Result<VoteResponse, DecodeError> {
     let mut from = versioned(bytes, "vote answer version")?;
     let vote = stored::vote(&mut from)?;
     let last_log_id = stored::log_id_opt(&mut from)?;
-    let answer = VoteResponse { vote, last_log_id, vote_granted: from.bool("vote granted")? };
+    let response = VoteResponse { vote, last_log_id, vote_granted: from.bool("vote granted")? };
     from.end("vote answer")?;
-    Ok(answer)
+    Ok(response)
 }
 
 pub(super) fn put_transfer(out: &mut Writer, request: &TransferLeaderRequest) {
@@ -187,9 +187,9 @@ const TRANSFER_OK: u8 = 0;
 const TRANSFER_VOTE_CHANGED: u8 = 1;
 const TRANSFER_LOG_NOT_FLUSHED: u8 = 2;
 
-pub(super) fn put_transfer_answer(out: &mut Writer, answer: &TransferLeaderResponse) {
+pub(super) fn put_transfer_response(out: &mut Writer, response: &TransferLeaderResponse) {
     out.u8(VERSION);
-    match answer {
+    match response {
         Ok(()) => out.u8(TRANSFER_OK),
         Err(TransferLeaderError::VoteChanged { expected, actual }) => {
             out.u8(TRANSFER_VOTE_CHANGED);
@@ -204,9 +204,9 @@ pub(super) fn put_transfer_answer(out: &mut Writer, answer: &TransferLeaderRespo
     }
 }
 
-pub(super) fn transfer_answer(bytes: &[u8]) -> Result<TransferLeaderResponse, DecodeError> {
+pub(super) fn transfer_response(bytes: &[u8]) -> Result<TransferLeaderResponse, DecodeError> {
     let mut from = versioned(bytes, "transfer answer version")?;
-    let answer = match from.u8("transfer answer")? {
+    let response = match from.u8("transfer answer")? {
         TRANSFER_OK => Ok(()),
         TRANSFER_VOTE_CHANGED => {
             let expected = stored::vote(&mut from)?;
@@ -222,7 +222,7 @@ pub(super) fn transfer_answer(bytes: &[u8]) -> Result<TransferLeaderResponse, De
         }
     };
     from.end("transfer answer")?;
-    Ok(answer)
+    Ok(response)
 }
 
 pub(super) fn put_snapshot_begin(out: &mut Writer, begin: &SnapshotBegin) {
@@ -245,16 +245,16 @@ pub(super) fn snapshot_begin(bytes: &[u8]) -> Result<SnapshotBegin, DecodeError>
     Ok(begin)
 }
 
-pub(super) fn put_snapshot_answer(out: &mut Writer, answer: &SnapshotResponse) {
+pub(super) fn put_snapshot_response(out: &mut Writer, response: &SnapshotResponse) {
     out.u8(VERSION);
-    stored::put_vote(out, &answer.vote);
+    stored::put_vote(out, &response.vote);
 }
 
-pub(super) fn snapshot_answer(bytes: &[u8]) -> Result<SnapshotResponse, DecodeError> {
+pub(super) fn snapshot_response(bytes: &[u8]) -> Result<SnapshotResponse, DecodeError> {
     let mut from = versioned(bytes, "snapshot answer version")?;
-    let answer = SnapshotResponse { vote: stored::vote(&mut from)? };
+    let response = SnapshotResponse { vote: stored::vote(&mut from)? };
     from.end("snapshot answer")?;
-    Ok(answer)
+    Ok(response)
 }
 
 #[cfg(test)]

@@ -22,22 +22,22 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use tokio::sync::watch;
 
-type ReadOwn = Box<dyn Fn() -> Option<DiskState> + Send + Sync>;
+type ReadOwnState = Box<dyn Fn() -> Option<DiskState> + Send + Sync>;
 
 /// The disk states that one node remembers. Clones share them.
 #[derive(Clone, Default)]
-pub struct Disks {
+pub struct DiskStates {
     shared: Arc<Shared>,
 }
 
 #[derive(Default)]
 struct Shared {
-    own: OnceLock<ReadOwn>,
+    own: OnceLock<ReadOwnState>,
     members: Mutex<Members>,
     /// Whether the disk of this node was rolled back. An atomic, because every request reads it.
-    is_own_put_back: AtomicBool,
+    is_own_rolled_back: AtomicBool,
     /// The reason why the disk of this node counts as rolled back.
-    own_put_back: watch::Sender<Option<String>>,
+    own_rollback: watch::Sender<Option<String>>,
     /// Index of the last log entry that this node can no longer send.
     purged: AtomicU64,
     /// Highest index for which this node needed a snapshot; 0: it never needed one.
@@ -48,18 +48,18 @@ struct Shared {
 struct Members {
     seen: HashMap<u64, DiskState>,
     /// Members whose disks hold less than was seen earlier.
-    put_back: BTreeSet<u64>,
-    /// The two voters of a cluster of two: see [`Disks::set_indispensable`]. `None`: the membership was not read yet.
+    rolled_back: BTreeSet<u64>,
+    /// The two voters of a cluster of two: see [`DiskStates::set_indispensable`]. `None`: the membership was not read yet.
     indispensable: Option<BTreeSet<u64>>,
 }
 
-impl fmt::Debug for Disks {
+impl fmt::Debug for DiskStates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Disks").field("seen", &self.lock().seen).finish_non_exhaustive()
     }
 }
 
-impl Disks {
+impl DiskStates {
     /// Sets the function that reads the state of this node's disk. Until then nothing is compared.
     pub fn set_own(&self, read: impl Fn() -> Option<DiskState> + Send + Sync + 'static) {
         assert!(self.shared.own.set(Box::new(read)).is_ok(), "a node has one disk");
@@ -75,7 +75,7 @@ impl Disks {
     }
 
     /// Records that a member's disk has reached this state.
-    pub fn saw(&self, node_id: u64, state: DiskState) {
+    pub fn record(&self, node_id: u64, state: DiskState) {
         let mut members = self.lock();
         let seen = members.seen.entry(node_id).or_default();
         *seen = state.max(*seen);
@@ -97,7 +97,7 @@ impl Disks {
     pub(super) fn retain(&self, is_member: impl Fn(u64) -> bool) {
         let mut members = self.lock();
         members.seen.retain(|id, _| is_member(*id));
-        members.put_back.retain(|id| is_member(*id));
+        members.rolled_back.retain(|id| is_member(*id));
     }
 
     /// Sets the voters without which there is no majority, whatever their disks hold: the two voters of a cluster of two. The other
@@ -113,21 +113,21 @@ impl Disks {
     }
 
     /// Returns the members whose disks were rolled back.
-    pub fn put_back(&self) -> BTreeSet<u64> {
-        self.lock().put_back.clone()
+    pub fn rolled_back(&self) -> BTreeSet<u64> {
+        self.lock().rolled_back.clone()
     }
 
     /// Forgets what was seen of a member's disk, so that it is brought up to date from its current state.
-    pub fn accept_as_it_is(&self, node_id: u64) {
+    pub fn accept_rollback(&self, node_id: u64) {
         let mut members = self.lock();
         members.seen.remove(&node_id);
-        members.put_back.remove(&node_id);
+        members.rolled_back.remove(&node_id);
     }
 
     /// Adds to a greeting the disk states that the member needs to know. An indispensable node does not learn that its disk was put
     /// back: it would stop taking part, and the other voter would never have a majority again. This node decides that, because the
     /// membership on a disk that was rolled back is out of date.
-    pub(super) fn greet(&self, node_id: u64, greeting: &mut Greeting) {
+    pub(super) fn fill_greeting(&self, node_id: u64, greeting: &mut Greeting) {
         let members = self.lock();
         let can_be_missed = members.indispensable.as_ref().is_some_and(|voters| !voters.contains(&node_id));
         greeting.acknowledged = members.seen.get(&node_id).copied().filter(|_| can_be_missed);
@@ -138,15 +138,15 @@ impl Disks {
 
     /// Compares a member's greeting with `before`, the state of its disk that was seen before this node connected. Returns whether
     /// the disk was rolled back.
-    pub(super) fn is_put_back(&self, node_id: u64, before: Option<DiskState>, greeting: &Greeting) -> bool {
+    pub(super) fn is_rolled_back(&self, node_id: u64, before: Option<DiskState>, greeting: &Greeting) -> bool {
         // Earlier binaries do not send their disk state.
         let Some(now) = greeting.disk else { return false };
         let is_less = before.is_some_and(|before| now < before);
         let mut members = self.lock();
         if is_less {
-            members.put_back.insert(node_id)
+            members.rolled_back.insert(node_id)
         } else {
-            members.put_back.remove(&node_id)
+            members.rolled_back.remove(&node_id)
         };
         is_less
     }
@@ -156,9 +156,9 @@ impl Disks {
         if let (Some(seen), Some(now)) = (seen, self.own())
             && now < seen
         {
-            self.own_is_put_back(format!("{by} saw it at {seen}, but now it is at {now}"));
+            self.record_own_rollback(format!("{by} saw it at {seen}, but now it is at {now}"));
         }
-        self.is_own_put_back()
+        self.is_own_rolled_back()
     }
 
     /// Records the last log entry that this node can no longer send.
@@ -186,27 +186,27 @@ impl Disks {
     }
 
     /// Records that the disk of this node was rolled back to an older state, and how that was detected.
-    pub fn own_is_put_back(&self, how: String) {
-        self.shared.own_put_back.send_if_modified(|why| {
+    pub fn record_own_rollback(&self, how: String) {
+        self.shared.own_rollback.send_if_modified(|why| {
             let is_new = why.is_none();
             why.get_or_insert(how);
             is_new
         });
-        self.shared.is_own_put_back.store(true, Ordering::SeqCst);
+        self.shared.is_own_rolled_back.store(true, Ordering::SeqCst);
     }
 
-    pub fn is_own_put_back(&self) -> bool {
-        self.shared.is_own_put_back.load(Ordering::SeqCst)
+    pub fn is_own_rolled_back(&self) -> bool {
+        self.shared.is_own_rolled_back.load(Ordering::SeqCst)
     }
 
     /// Returns how it was detected that the disk of this node was rolled back; `None`: it was not.
-    pub fn why_own_put_back(&self) -> Option<String> {
-        if self.is_own_put_back() { self.shared.own_put_back.borrow().clone() } else { None }
+    pub fn own_rollback_reason(&self) -> Option<String> {
+        if self.is_own_rolled_back() { self.shared.own_rollback.borrow().clone() } else { None }
     }
 
     /// Waits until the disk of this node is found to have been rolled back. Returns how that was detected.
-    pub async fn until_own_put_back(&self) -> String {
-        let mut changes = self.shared.own_put_back.subscribe();
+    pub async fn until_own_rollback(&self) -> String {
+        let mut changes = self.shared.own_rollback.subscribe();
         let why = changes.wait_for(Option::is_some).await.map(|why| why.clone());
         // `self` keeps the sender alive, so waiting does not fail.
         why.ok().flatten().unwrap_or_default()
@@ -224,15 +224,15 @@ mod tests {
         DiskState { vote: Some(LeaderId { term, node_id: 1 }), last: Some(last) }
     }
 
-    fn greeting(from: &Disks, to: u64) -> Greeting {
+    fn greeting(from: &DiskStates, to: u64) -> Greeting {
         let mut greeting = Greeting::default();
-        from.greet(to, &mut greeting);
+        from.fill_greeting(to, &mut greeting);
         greeting
     }
 
     /// Returns the disk states of two nodes, and the last log index of the second one.
-    fn two() -> (Disks, Disks, Arc<AtomicU64>) {
-        let (one, two, index) = (Disks::default(), Disks::default(), Arc::new(AtomicU64::new(100)));
+    fn two_nodes() -> (DiskStates, DiskStates, Arc<AtomicU64>) {
+        let (one, two, index) = (DiskStates::default(), DiskStates::default(), Arc::new(AtomicU64::new(100)));
         one.set_indispensable(BTreeSet::new());
         let read = Arc::clone(&index);
         two.set_own(move || Some(state(5, read.load(Ordering::SeqCst))));
@@ -241,60 +241,60 @@ mod tests {
 
     #[test]
     fn both_ends_of_a_connection_detect_a_restored_disk() {
-        let (one, two, index) = two();
-        one.saw(2, state(5, 100));
-        one.saw(2, state(5, 90));
+        let (one, two, index) = two_nodes();
+        one.record(2, state(5, 100));
+        one.record(2, state(5, 90));
         assert!(!two.compare_own("one", greeting(&one, 2).acknowledged), "nothing is missing");
-        assert!(!one.is_put_back(2, one.seen(2), &greeting(&two, 1)));
+        assert!(!one.is_rolled_back(2, one.seen(2), &greeting(&two, 1)));
         index.store(99, Ordering::SeqCst);
         assert!(two.compare_own("one", greeting(&one, 2).acknowledged));
-        let why = two.why_own_put_back().unwrap();
+        let why = two.own_rollback_reason().unwrap();
         assert_eq!(why, "one saw it at term 5, log index 100, but now it is at term 5, log index 99");
-        assert!(one.is_put_back(2, one.seen(2), &greeting(&two, 1)));
-        assert_eq!(one.put_back(), BTreeSet::from([2]));
+        assert!(one.is_rolled_back(2, one.seen(2), &greeting(&two, 1)));
+        assert_eq!(one.rolled_back(), BTreeSet::from([2]));
         one.retain(|id| id != 2);
-        assert_eq!((one.put_back(), one.seen(2)), (BTreeSet::new(), None));
+        assert_eq!((one.rolled_back(), one.seen(2)), (BTreeSet::new(), None));
     }
 
     #[test]
     fn entries_acknowledged_during_a_handshake_are_not_counted_as_lost() {
-        let (one, two, index) = two();
-        one.saw(2, state(5, 100));
+        let (one, two, index) = two_nodes();
+        one.record(2, state(5, 100));
         let (before, greeting) = (one.seen(2), greeting(&two, 1));
         index.store(120, Ordering::SeqCst);
-        one.saw(2, state(5, 120));
-        assert!(!one.is_put_back(2, before, &greeting));
+        one.record(2, state(5, 120));
+        assert!(!one.is_rolled_back(2, before, &greeting));
     }
 
     #[test]
     fn neither_of_two_voters_is_asked_to_leave() {
-        let (one, two, index) = two();
-        one.saw(2, state(5, 100));
+        let (one, two, index) = two_nodes();
+        one.record(2, state(5, 100));
         one.set_indispensable(BTreeSet::from([1, 2]));
         index.store(50, Ordering::SeqCst);
         assert!(!two.compare_own("one", greeting(&one, 2).acknowledged));
-        assert!(one.is_put_back(2, one.seen(2), &greeting(&two, 1)), "but the other one knows");
-        one.accept_as_it_is(2);
-        assert!(!one.is_put_back(2, one.seen(2), &greeting(&two, 1)));
+        assert!(one.is_rolled_back(2, one.seen(2), &greeting(&two, 1)), "but the other one knows");
+        one.accept_rollback(2);
+        assert!(!one.is_rolled_back(2, one.seen(2), &greeting(&two, 1)));
     }
 
     #[test]
-    fn whether_a_node_can_be_missed_is_decided_by_the_others() {
-        let (one, two, index) = two();
-        one.saw(2, state(5, 100));
+    fn the_other_members_decide_whether_a_node_is_indispensable() {
+        let (one, two, index) = two_nodes();
+        one.record(2, state(5, 100));
         // The first node's disk is from a time with two voters. The cluster has three by now.
         two.set_indispensable(BTreeSet::from([1, 2]));
         index.store(50, Ordering::SeqCst);
         assert!(two.compare_own("one", greeting(&one, 2).acknowledged));
         // Before the membership is known, nothing is reported.
-        let fresh = Disks::default();
-        fresh.saw(2, state(5, 100));
+        let fresh = DiskStates::default();
+        fresh.record(2, state(5, 100));
         assert_eq!(greeting(&fresh, 2).acknowledged, None);
     }
 
     #[test]
     fn a_follower_behind_the_log_of_its_leader_learns_from_the_greeting_that_it_needs_a_snapshot() {
-        let (one, two, index) = two();
+        let (one, two, index) = two_nodes();
         one.set_purged(100);
         two.compare_log(greeting(&one, 2).purged);
         assert_eq!(two.needs_snapshot_to(), 0, "the leader still has the next entry");
@@ -306,10 +306,10 @@ mod tests {
     }
 
     #[test]
-    fn programs_of_before_tell_nothing_and_nothing_is_concluded() {
-        let (one, two, _) = two();
-        one.saw(2, state(5, 100));
-        assert!(!one.is_put_back(2, one.seen(2), &Greeting::default()));
+    fn a_greeting_without_disk_states_detects_no_rollback() {
+        let (one, two, _) = two_nodes();
+        one.record(2, state(5, 100));
+        assert!(!one.is_rolled_back(2, one.seen(2), &Greeting::default()));
         assert!(!two.compare_own("one", None));
     }
 }

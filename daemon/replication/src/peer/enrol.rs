@@ -7,7 +7,7 @@ use super::frame::{self, FrameError};
 use super::handshake::{ConnectError, connect};
 use super::protocol::{HANDSHAKE_TIMEOUT, Kind};
 use super::stream::connect_to_join;
-use crate::tls::{Certified, JoinTrust};
+use crate::tls::{CertIdentity, JoinTrust};
 use bytes::Bytes;
 use std::io;
 use std::net::SocketAddr;
@@ -19,8 +19,8 @@ const REQUEST_BYTES_MAX: usize = 8 << 10;
 /// Longest frame with a request: it adds a kind and an id.
 pub(super) const REQUEST_FRAME_BYTES_MAX: usize = REQUEST_BYTES_MAX + 11;
 /// Longest response: a few certificates and addresses.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+const TCP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A request that got no response.
 #[derive(Debug, thiserror::Error)]
@@ -60,21 +60,21 @@ pub enum EnrolError {
 
 /// A response, and the connection that it came over.
 #[derive(Debug, Clone)]
-pub struct Enrolled {
-    pub answer: Bytes,
+pub struct EnrolResponse {
+    pub payload: Bytes,
     /// The exporter of the connection. Proofs in the response are bound to it.
     pub exporter: [u8; 32],
     /// Identity in the server's certificate. It is verified if a CA was pinned, and only claimed otherwise.
-    pub server: Option<Certified>,
+    pub server: Option<CertIdentity>,
     pub address: SocketAddr,
 }
 
 /// Returns the identity in the certificate that the server at `address` (`host:port`) shows to a client without a certificate;
 /// `None`: it names no node. The identity is not verified.
-pub async fn who(address: &str, limit: Duration) -> Result<Option<Certified>, EnrolError> {
+pub async fn server_identity(address: &str, limit: Duration) -> Result<Option<CertIdentity>, EnrolError> {
     let start = Instant::now();
-    let (stream, address) = connect(address, SILENCE_MAX).await.map_err(EnrolError::Connect)?;
-    let secured = timeout_at(start + limit, connect_to_join(address, stream, &JoinTrust::Proven)).await;
+    let (stream, address) = connect(address, TCP_TIMEOUT).await.map_err(EnrolError::Connect)?;
+    let secured = timeout_at(start + limit, connect_to_join(address, stream, &JoinTrust::BootstrapSecret)).await;
     let secured = secured.map_err(|_| EnrolError::TimedOut { address, waited_ms: start.elapsed().as_millis() })?;
     let (mut wire, _exporter) = secured.map_err(|source| EnrolError::Tls { address, source })?;
     let shown = wire.certified.take();
@@ -88,9 +88,9 @@ pub async fn enrol(
     trust: &JoinTrust,
     request: impl FnOnce(&[u8; 32]) -> Vec<u8>,
     limit: Duration,
-) -> Result<Enrolled, EnrolError> {
+) -> Result<EnrolResponse, EnrolError> {
     let start = Instant::now();
-    let (stream, address) = connect(address, SILENCE_MAX).await.map_err(EnrolError::Connect)?;
+    let (stream, address) = connect(address, TCP_TIMEOUT).await.map_err(EnrolError::Connect)?;
     let timed_out = |_| EnrolError::TimedOut { address, waited_ms: start.elapsed().as_millis() };
     let secured = timeout(HANDSHAKE_TIMEOUT, connect_to_join(address, stream, trust)).await.map_err(timed_out)?;
     let (mut wire, exporter) = secured.map_err(|source| EnrolError::Tls { address, source })?;
@@ -100,14 +100,14 @@ pub async fn enrol(
     }
     let mut out = Vec::new();
     frame::put(&mut out, Kind::Enrol, 1, |out| out.extend_from_slice(&request)).expect("far shorter than a frame");
-    wire.allow_frames_of(ANSWER_BYTES_MAX);
+    wire.allow_frames_of(RESPONSE_BYTES_MAX);
     let deadline = start + limit;
     let sent = timeout_at(deadline, wire.send(&out)).await.map_err(timed_out)?;
     sent.map_err(|source| EnrolError::Send { address, source })?;
-    let answer = timeout_at(deadline, wire.next()).await.map_err(timed_out)?;
-    let answer = answer.map_err(|source| EnrolError::Receive { address, source })?;
-    match answer.kind {
-        Kind::Answer => Ok(Enrolled { answer: answer.payload, exporter, server: wire.certified, address }),
+    let response = timeout_at(deadline, wire.next()).await.map_err(timed_out)?;
+    let response = response.map_err(|source| EnrolError::Receive { address, source })?;
+    match response.kind {
+        Kind::Response => Ok(EnrolResponse { payload: response.payload, exporter, server: wire.certified, address }),
         other => Err(EnrolError::Unexpected { address, found: format!("{other:?}") }),
     }
 }

@@ -49,7 +49,7 @@ impl FrameBuffer {
     }
 
     /// Sets the longest frame that is accepted from now on.
-    pub(super) fn allow(&mut self, max: usize) {
+    pub(super) fn set_max(&mut self, max: usize) {
         self.max = max;
     }
 
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn frames_come_out_as_they_went_in_and_share_their_buffer() {
+    async fn frames_round_trip_and_share_their_buffer() {
         let mut out = Vec::new();
         put(&mut out, Kind::Append, 300, |out| out.extend_from_slice(b"abc")).unwrap();
         put(&mut out, Kind::Working, 0, |_| {}).unwrap();

@@ -65,7 +65,7 @@ mod tests {
     use crate::raft_types::{CommittedLeaderId, LeaderId, LogId};
 
     #[test]
-    fn fields_keep_their_bytes_and_unknown_ones_are_skipped() {
+    fn the_field_encoding_is_stable_and_unknown_fields_are_skipped() {
         let vote = Some(LeaderId { term: 300, node_id: 2 });
         let last = Some(LogId::new(CommittedLeaderId { term: 3, node_id: 1 }, 7));
         let acknowledged = Some(DiskState::voted(LeaderId { term: 4, node_id: 1 }));

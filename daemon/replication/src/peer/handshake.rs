@@ -5,19 +5,19 @@
 //! from the cluster, and no node connects to itself (openraft panics on that).
 
 use super::disk_state::DiskState;
-use super::disks::Disks;
+use super::disks::DiskStates;
 use super::frame::{self, Frame, FrameError};
 use super::greeting::Greeting;
-use super::log_throttle::Quiet;
+use super::log_throttle::LogThrottle;
 use super::protocol::{
     FRAME_BYTES_MAX, HANDSHAKE_TIMEOUT, Hello, Kind, Purpose, Refused, RefusedCode, VERSION_MAX, VERSION_MIN, Welcome,
 };
 use super::stream::{Encryption, SecureError, Transport, Wire, set_options};
 use crate::metrics::{PeerMetrics, PurposeLabel};
-use crate::storage::Patience;
-use crate::tls::{Certified, MemberId};
+use crate::storage::ElectionGrace;
+use crate::tls::{CertIdentity, MemberId};
 use arc_swap::ArcSwap;
-use konsul_api::epoch::are_rivals;
+use konsul_api::epoch::are_conflicting;
 use konsul_api::sync::lock;
 use konsul_state::{DecodeError, Writer};
 use std::cmp::Ordering;
@@ -34,14 +34,14 @@ use tokio::time::{Instant, timeout};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a peer may leave data unacknowledged. Heartbeats need a new connection soon. A slow disk of the peer does not count,
 /// because its kernel acknowledges.
-const SILENCE_MAX_RAFT: Duration = Duration::from_millis(1_500);
+const RAFT_TCP_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The limit for the requests of clients. TCP doubles its pause after each repetition, so with a longer limit they would still wait for many
 /// seconds after a partition has ended.
-const SILENCE_MAX_FORWARD: Duration = Duration::from_secs(5);
+const FORWARD_TCP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit for large transfers: a receiver that waits for its disk closes its TCP window, which counts as silence.
-const SILENCE_MAX_BULK: Duration = Duration::from_secs(30);
+const BULK_TCP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The limit for the server, which does not know the purpose when it accepts. The longer limit is safe, because the client has its own.
-pub(super) const SILENCE_MAX_SERVER: Duration = SILENCE_MAX_BULK;
+pub(super) const SERVER_TCP_TIMEOUT: Duration = BULK_TCP_TIMEOUT;
 
 /// Identity of this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,9 +58,9 @@ pub struct LocalIdentity {
 
 /// The status of a node id in the replicated state of this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Known {
+pub enum NodeIdStatus {
     /// The id is not known. The node may have been admitted a moment ago.
-    Stranger,
+    Unknown,
     Member {
         name: String,
     },
@@ -82,7 +82,7 @@ pub struct PeerIdentity {
     pub address: SocketAddr,
     pub encryption: Encryption,
     /// Whether the certificate carries this cluster and node id. Otherwise the id is only as reliable as the name.
-    pub vouched: bool,
+    pub is_id_certified: bool,
     /// Extensible fields that the peer sent.
     pub greeting: Greeting,
     _handshake: (),
@@ -96,7 +96,7 @@ pub enum ConnectError {
     #[error("this node is stopping")]
     Stopping,
     #[error("node {node_id} is this node itself")]
-    Yourself { node_id: u64 },
+    SelfConnect { node_id: u64 },
     #[error("look up {address}")]
     Lookup {
         address: String,
@@ -130,7 +130,7 @@ pub enum ConnectError {
     #[error(
         "the disk of {name} was reset to an older state: the node is ignored until it has joined the cluster again"
     )]
-    PutBack { name: String },
+    DiskRolledBack { name: String },
 }
 
 /// The reason why a handshake failed.
@@ -147,7 +147,7 @@ pub enum HandshakeError {
     #[error("refused by the peer: {text}")]
     Refused { code: RefusedCode, text: String },
     #[error("refused: {text}")]
-    Refusing { code: RefusedCode, text: String },
+    RefusedLocally { code: RefusedCode, text: String },
 }
 
 /// The node to connect to.
@@ -163,7 +163,7 @@ pub(super) struct Target {
 
 impl Target {
     /// Returns the name that the node must have. A node that proves its id may have been renamed since the membership was written.
-    fn name_expected(&self, certified: Option<&Certified>, local: &LocalIdentity) -> Option<&str> {
+    fn name_expected(&self, certified: Option<&CertIdentity>, local: &LocalIdentity) -> Option<&str> {
         let proven = local.cluster_id.is_some_and(|cluster_id| carries_id(certified, cluster_id, self.node_id));
         self.name.as_deref().filter(|_| !proven)
     }
@@ -188,20 +188,20 @@ pub(super) struct Dialer {
     /// Set when a member reports that the cluster was recovered without this node; contains its message.
     pub(super) left_behind: watch::Sender<Option<String>>,
     /// Limits the log lines about nodes that were not reached.
-    pub(super) unreached: Arc<Quiet>,
-    pub(super) disks: Disks,
+    pub(super) log_throttle: Arc<LogThrottle>,
+    pub(super) disks: DiskStates,
     /// The election grace period of this node; empty until it is a member.
-    pub(super) patience: Arc<OnceLock<Patience>>,
+    pub(super) election_grace: Arc<OnceLock<ElectionGrace>>,
 }
 
 impl HandshakeError {
     /// Returns the message if a member reported, or this node found, that this node is left from before a recovery of the cluster.
-    fn says_left_behind(&self) -> Option<&str> {
+    fn left_behind_reason(&self) -> Option<&str> {
         match self {
             HandshakeError::Refused { code: RefusedCode::Epoch, text }
-            | HandshakeError::Refusing { code: RefusedCode::LeftBehind, text } => Some(text),
+            | HandshakeError::RefusedLocally { code: RefusedCode::LeftBehind, text } => Some(text),
             HandshakeError::Refused { .. }
-            | HandshakeError::Refusing { .. }
+            | HandshakeError::RefusedLocally { .. }
             | HandshakeError::Receive(_)
             | HandshakeError::Send(_)
             | HandshakeError::Malformed(_)
@@ -215,7 +215,7 @@ impl Dialer {
     pub(super) async fn dial(&self, target: &Target, purpose: Purpose) -> Result<(Wire, PeerIdentity), ConnectError> {
         let dialed = self.try_dial(target, purpose).await;
         if let Err(ConnectError::Handshake { source, .. }) = &dialed
-            && let Some(why) = source.says_left_behind()
+            && let Some(why) = source.left_behind_reason()
         {
             self.left_behind.send_replace(Some(why.to_owned()));
         }
@@ -237,17 +237,17 @@ impl Dialer {
             return Err(ConnectError::NotMember);
         }
         if target.node_id == local.node_id && target.node_id != 0 {
-            return Err(ConnectError::Yourself { node_id: target.node_id });
+            return Err(ConnectError::SelfConnect { node_id: target.node_id });
         }
         // Read before the handshake: the peer may acknowledge more entries meanwhile, which its greeting does not include yet.
         let seen = self.disks.seen(target.node_id);
         let mut greeting = Greeting::default();
-        self.disks.greet(target.node_id, &mut greeting);
-        let silence_max = silence_max(purpose);
+        self.disks.fill_greeting(target.node_id, &mut greeting);
+        let silence_max = tcp_timeout(purpose);
         let began = Instant::now();
         let (stream, address) = connect(&target.address, silence_max).await?;
-        if let Some(patience) = self.patience.get() {
-            patience.note_round_trip(target.node_id, began.elapsed());
+        if let Some(election_grace) = self.election_grace.get() {
+            election_grace.record_round_trip(target.node_id, began.elapsed());
         }
         let hands = async {
             let mut wire = match self.transport.connect(address, stream).await {
@@ -259,7 +259,7 @@ impl Dialer {
                     Wire::plain(connect(&target.address, silence_max).await?.0, address)
                 }
             };
-            let peer = introduce(&mut wire, (&local, greeting), target, purpose).await;
+            let peer = client_handshake(&mut wire, (&local, greeting), target, purpose).await;
             let peer = peer.map_err(|source| ConnectError::Handshake { address, source })?;
             self.compare_disks(&peer, seen, purpose)?;
             Ok((wire, peer))
@@ -276,13 +276,13 @@ impl Dialer {
         purpose: Purpose,
     ) -> Result<(), ConnectError> {
         let is_own = self.disks.compare_own(&peer.name, peer.greeting.acknowledged);
-        let is_peers = self.disks.is_put_back(peer.node_id, seen, &peer.greeting);
+        let is_peers = self.disks.is_rolled_back(peer.node_id, seen, &peer.greeting);
         let name = match (is_own, is_peers) {
             (false, false) => return Ok(()),
             (true, _) => "this node".to_owned(),
             (false, true) => peer.name.clone(),
         };
-        if relies_on_disks(purpose) { Err(ConnectError::PutBack { name }) } else { Ok(()) }
+        if relies_on_disks(purpose) { Err(ConnectError::DiskRolledBack { name }) } else { Ok(()) }
     }
 }
 
@@ -312,16 +312,16 @@ pub(super) async fn connect(target: &str, silence_max: Duration) -> Result<(TcpS
     Err(failed)
 }
 
-fn silence_max(purpose: Purpose) -> Duration {
+fn tcp_timeout(purpose: Purpose) -> Duration {
     match purpose {
-        Purpose::Append | Purpose::Vote => SILENCE_MAX_RAFT,
-        Purpose::Forward => SILENCE_MAX_FORWARD,
-        Purpose::Snapshot | Purpose::Join => SILENCE_MAX_BULK,
+        Purpose::Append | Purpose::Vote => RAFT_TCP_TIMEOUT,
+        Purpose::Forward => FORWARD_TCP_TIMEOUT,
+        Purpose::Snapshot | Purpose::Join => BULK_TCP_TIMEOUT,
     }
 }
 
 /// Performs the client's side of the handshake.
-async fn introduce(
+async fn client_handshake(
     wire: &mut Wire,
     (local, greeting): (&LocalIdentity, Greeting),
     target: &Target,
@@ -340,7 +340,7 @@ async fn introduce(
         epoch: local.epoch,
         greeting,
     };
-    say(wire, Kind::Hello, |out| hello.encode(out)).await?;
+    send_frame(wire, Kind::Hello, |out| hello.encode(out)).await?;
     let frame = wire.next().await.map_err(HandshakeError::Receive)?;
     let welcome = match frame.kind {
         Kind::Welcome => Welcome::decode(&frame.payload).map_err(HandshakeError::Malformed)?,
@@ -358,23 +358,23 @@ async fn introduce(
 
 fn identity(wire: &Wire, (node_id, name, cluster_id): (u64, String, [u8; 16]), greeting: Greeting) -> PeerIdentity {
     let certificate = wire.certified.as_ref().and_then(|certified| certified.member);
-    let vouched = certificate == Some(MemberId { cluster_id, node_id });
+    let is_id_certified = certificate == Some(MemberId { cluster_id, node_id });
     let (address, encryption) = (wire.address, wire.encryption);
-    PeerIdentity { node_id, name, cluster_id, address, encryption, vouched, greeting, _handshake: () }
+    PeerIdentity { node_id, name, cluster_id, address, encryption, is_id_certified, greeting, _handshake: () }
 }
 
 fn unexpected(frame: &Frame, expected: &'static str) -> HandshakeError {
     HandshakeError::Unexpected { found: format!("{:?}", frame.kind), expected }
 }
 
-fn refusing(code: RefusedCode, text: String) -> HandshakeError {
-    HandshakeError::Refusing { code, text }
+fn local_refusal(code: RefusedCode, text: String) -> HandshakeError {
+    HandshakeError::RefusedLocally { code, text }
 }
 
 /// Checks the name in the certificate against the claimed one. Without a certificate there is nothing to check.
-fn check_name(certified: Option<&Certified>, claimed: Option<&str>) -> Result<(), HandshakeError> {
+fn check_name(certified: Option<&CertIdentity>, claimed: Option<&str>) -> Result<(), HandshakeError> {
     match (certified, claimed) {
-        (Some(Certified { name, .. }), Some(claimed)) if name != claimed => Err(refusing(
+        (Some(CertIdentity { name, .. }), Some(claimed)) if name != claimed => Err(local_refusal(
             RefusedCode::Name,
             format!("the certificate belongs to node {name:?}, not to {claimed:?}; check its URI SAN and the address"),
         )),
@@ -383,12 +383,12 @@ fn check_name(certified: Option<&Certified>, claimed: Option<&str>) -> Result<()
 }
 
 /// Returns whether the certificate is one of the cluster's own CA for this member. That proves the identity, whatever the name.
-fn carries_id(certified: Option<&Certified>, cluster_id: [u8; 16], node_id: u64) -> bool {
+fn carries_id(certified: Option<&CertIdentity>, cluster_id: [u8; 16], node_id: u64) -> bool {
     node_id != 0 && certified.and_then(|certified| certified.member) == Some(MemberId { cluster_id, node_id })
 }
 
 /// Checks that a certificate of the cluster's own CA belongs to the claimed member.
-fn check_member(certified: Option<&Certified>, cluster_id: [u8; 16], node_id: u64) -> Result<(), HandshakeError> {
+fn check_member(certified: Option<&CertIdentity>, cluster_id: [u8; 16], node_id: u64) -> Result<(), HandshakeError> {
     let claimed = MemberId { cluster_id, node_id };
     match certified.and_then(|certified| certified.member) {
         Some(member) if member != claimed => {
@@ -400,16 +400,16 @@ fn check_member(certified: Option<&Certified>, cluster_id: [u8; 16], node_id: u6
             } else {
                 format!("the certificate belongs to member {member}, not to {claimed}")
             };
-            Err(refusing(RefusedCode::NodeId, text))
+            Err(local_refusal(RefusedCode::NodeId, text))
         }
         Some(_) | None => Ok(()),
     }
 }
 
 fn check_epoch(ours: u32, theirs: u32) -> Result<(), HandshakeError> {
-    if are_rivals(ours, theirs) {
+    if are_conflicting(ours, theirs) {
         let text = format!("two take-overs continue the cluster separately, in the epochs {ours} and {theirs}");
-        return Err(refusing(RefusedCode::Rival, text));
+        return Err(local_refusal(RefusedCode::Rival, text));
     }
     let (newer, older, code) = match ours.cmp(&theirs) {
         Ordering::Equal => return Ok(()),
@@ -420,24 +420,24 @@ fn check_epoch(ours: u32, theirs: u32) -> Result<(), HandshakeError> {
         "the cluster was recovered and is in epoch {newer}, but the other node is still in epoch {older}; to join \
          again, it has to start with an empty data directory"
     );
-    Err(refusing(code, text))
+    Err(local_refusal(code, text))
 }
 
 fn check_welcome(
     welcome: &Welcome,
-    certified: Option<&Certified>,
+    certified: Option<&CertIdentity>,
     local: &LocalIdentity,
     target: &Target,
 ) -> Result<(), HandshakeError> {
     if !(VERSION_MIN..=VERSION_MAX).contains(&welcome.version) {
         let text = format!("the peer chose protocol version {}, which this node did not offer", welcome.version);
-        return Err(refusing(RefusedCode::Version, text));
+        return Err(local_refusal(RefusedCode::Version, text));
     }
     check_name(certified, Some(&welcome.name))?;
     check_member(certified, welcome.cluster_id, welcome.node_id)?;
     if target.name_expected(certified, local).is_some_and(|name| name != welcome.name) {
         let text = format!("node {:?} answers at {}, not {:?}", welcome.name, target.address, target.name);
-        return Err(refusing(RefusedCode::Name, text));
+        return Err(local_refusal(RefusedCode::Name, text));
     }
     check_cluster(local.cluster_id, welcome.cluster_id)?;
     if local.cluster_id.is_some() {
@@ -445,7 +445,7 @@ fn check_welcome(
     }
     if target.node_id != 0 && welcome.node_id != target.node_id {
         let text = format!("node {} answers at {}, not {}", welcome.node_id, target.address, target.node_id);
-        return Err(refusing(RefusedCode::NodeId, text));
+        return Err(local_refusal(RefusedCode::NodeId, text));
     }
     Ok(())
 }
@@ -453,7 +453,7 @@ fn check_welcome(
 /// Checks that both nodes are in the same cluster. A node without a cluster may connect to any.
 fn check_cluster(ours: Option<[u8; 16]>, theirs: [u8; 16]) -> Result<(), HandshakeError> {
     match ours {
-        Some(ours) if ours != theirs => Err(refusing(
+        Some(ours) if ours != theirs => Err(local_refusal(
             RefusedCode::Cluster,
             format!(
                 "the nodes belong to different clusters, {} and {}; to join another cluster, a node has to start with \
@@ -466,21 +466,21 @@ fn check_cluster(ours: Option<[u8; 16]>, theirs: [u8; 16]) -> Result<(), Handsha
     }
 }
 
-async fn say(wire: &mut Wire, kind: Kind, payload: impl FnOnce(&mut Writer)) -> Result<(), HandshakeError> {
+async fn send_frame(wire: &mut Wire, kind: Kind, payload: impl FnOnce(&mut Writer)) -> Result<(), HandshakeError> {
     let mut out = Vec::new();
     frame::put(&mut out, kind, 0, |out| frame::with_writer(out, payload)).expect("a handshake message is short");
     wire.send(&out).await.map_err(HandshakeError::Send)
 }
 
 /// Performs the server's side of the handshake. If it refuses the client, it sends the reason.
-pub(super) async fn admit(
+pub(super) async fn server_handshake(
     wire: &mut Wire,
     (local, greet): (&LocalIdentity, impl Fn(u64) -> Greeting),
-    known: impl Fn(u64) -> Known,
+    known: impl Fn(u64) -> NodeIdStatus,
 ) -> Result<(Purpose, PeerIdentity), HandshakeError> {
-    let admitted = hear(wire).await.and_then(|hello| {
+    let admitted = read_hello(wire).await.and_then(|hello| {
         let version = check_hello(&hello, wire.certified.as_ref(), local)?;
-        check_known(&hello, carries_id(wire.certified.as_ref(), hello.cluster_id, hello.node_id), &known)?;
+        check_id_status(&hello, carries_id(wire.certified.as_ref(), hello.cluster_id, hello.node_id), &known)?;
         Ok((hello, version))
     });
     let (hello, version) = match admitted {
@@ -498,13 +498,13 @@ pub(super) async fn admit(
         epoch: local.epoch,
         greeting: greet(hello.node_id),
     };
-    say(wire, Kind::Welcome, |out| welcome.encode(out)).await?;
+    send_frame(wire, Kind::Welcome, |out| welcome.encode(out)).await?;
     wire.allow_frames_of(FRAME_BYTES_MAX);
     let Hello { purpose, node_id, name, cluster_id, greeting, .. } = hello;
     Ok((purpose, identity(wire, (node_id, name, cluster_id), greeting)))
 }
 
-async fn hear(wire: &mut Wire) -> Result<Hello, HandshakeError> {
+async fn read_hello(wire: &mut Wire) -> Result<Hello, HandshakeError> {
     let frame = wire.next().await.map_err(HandshakeError::Receive)?;
     if frame.kind != Kind::Hello {
         return Err(unexpected(&frame, "Hello"));
@@ -514,25 +514,25 @@ async fn hear(wire: &mut Wire) -> Result<Hello, HandshakeError> {
 
 async fn refuse(wire: &mut Wire, error: &HandshakeError) -> Result<(), HandshakeError> {
     let refused = match error {
-        HandshakeError::Refusing { code, text } => Refused { code: *code, text: text.clone() },
+        HandshakeError::RefusedLocally { code, text } => Refused { code: *code, text: text.clone() },
         HandshakeError::Malformed(_) | HandshakeError::Unexpected { .. } => {
             Refused { code: RefusedCode::Malformed, text: error.to_string() }
         }
         // The client already refused, or cannot be reached.
         HandshakeError::Receive(_) | HandshakeError::Send(_) | HandshakeError::Refused { .. } => return Ok(()),
     };
-    say(wire, Kind::Refused, |out| refused.encode(out)).await?;
+    send_frame(wire, Kind::Refused, |out| refused.encode(out)).await?;
     wire.close().await.map_err(HandshakeError::Send)
 }
 
-fn check_hello(hello: &Hello, certified: Option<&Certified>, local: &LocalIdentity) -> Result<u8, HandshakeError> {
+fn check_hello(hello: &Hello, certified: Option<&CertIdentity>, local: &LocalIdentity) -> Result<u8, HandshakeError> {
     let version = hello.common_version().ok_or_else(|| {
         let (low, high) = (hello.version_min, hello.version_max);
         let text = format!(
             "the connecting node supports protocol versions {low} to {high}, this node {VERSION_MIN} to {VERSION_MAX}; \
              upgrade the older one"
         );
-        refusing(RefusedCode::Version, text)
+        local_refusal(RefusedCode::Version, text)
     })?;
     check_name(certified, Some(&hello.name))?;
     check_member(certified, hello.cluster_id, hello.node_id)?;
@@ -541,17 +541,17 @@ fn check_hello(hello: &Hello, certified: Option<&Certified>, local: &LocalIdenti
             "both sides are node {:?} (node {}): the address is the node's own, or two nodes have the same name",
             local.name, local.node_id
         );
-        return Err(refusing(RefusedCode::Yourself, text));
+        return Err(local_refusal(RefusedCode::Yourself, text));
     }
     // Nodes that are in no cluster may only agree on which of them forms one.
     if local.cluster_id.is_none() && hello.purpose != Purpose::Join {
         let text = format!("node {:?} is not a member of a cluster yet", local.name);
-        return Err(refusing(RefusedCode::NotMember, text));
+        return Err(local_refusal(RefusedCode::NotMember, text));
     }
     let newcomer = hello.cluster_id == [0; 16];
     if newcomer && hello.purpose != Purpose::Join {
         let text = "the connecting node is not in a cluster, so it may only join one".to_owned();
-        return Err(refusing(RefusedCode::Cluster, text));
+        return Err(local_refusal(RefusedCode::Cluster, text));
     }
     if !newcomer {
         check_cluster(local.cluster_id, hello.cluster_id)?;
@@ -560,33 +560,33 @@ fn check_hello(hello: &Hello, certified: Option<&Certified>, local: &LocalIdenti
         check_epoch(local.epoch, hello.epoch)?;
     }
     if !newcomer && hello.node_id == 0 {
-        return Err(refusing(RefusedCode::NodeId, "a member has a node id".to_owned()));
+        return Err(local_refusal(RefusedCode::NodeId, "a member has a node id".to_owned()));
     }
     if hello.expected_node_id != 0 && hello.expected_node_id != local.node_id {
         let text = format!("the connection is for node {}, but this is node {}", hello.expected_node_id, local.node_id);
-        return Err(refusing(RefusedCode::NodeId, text));
+        return Err(local_refusal(RefusedCode::NodeId, text));
     }
     Ok(version)
 }
 
 /// Checks the claimed identity against the replicated state.
-fn check_known(hello: &Hello, is_proven: bool, known: &impl Fn(u64) -> Known) -> Result<(), HandshakeError> {
+fn check_id_status(hello: &Hello, is_proven: bool, known: &impl Fn(u64) -> NodeIdStatus) -> Result<(), HandshakeError> {
     if hello.node_id == 0 {
         return Ok(());
     }
     match known(hello.node_id) {
-        Known::Retired => {
+        NodeIdStatus::Retired => {
             let text = format!(
                 "node {} was removed from the cluster; to join again, start it with an empty data directory",
                 hello.node_id
             );
-            Err(refusing(RefusedCode::Retired, text))
+            Err(local_refusal(RefusedCode::Retired, text))
         }
         // A node that has proven its id may have been renamed since.
-        Known::Member { name } if name != hello.name && !is_proven => {
+        NodeIdStatus::Member { name } if name != hello.name && !is_proven => {
             let text = format!("node {} of this cluster is called {name:?}, not {:?}", hello.node_id, hello.name);
-            Err(refusing(RefusedCode::Name, text))
+            Err(local_refusal(RefusedCode::Name, text))
         }
-        Known::Member { .. } | Known::Stranger => Ok(()),
+        NodeIdStatus::Member { .. } | NodeIdStatus::Unknown => Ok(()),
     }
 }

@@ -30,7 +30,7 @@ pub(super) struct Tasks {
     pub(super) requests: Handle,
 }
 
-type Dialed = Result<(Wire, PeerIdentity), ConnectError>;
+type DialResult = Result<(Wire, PeerIdentity), ConnectError>;
 
 /// A connection to one node for one purpose, with one request at a time.
 #[derive(Debug)]
@@ -46,12 +46,12 @@ pub(super) struct Link {
 enum State {
     Idle,
     /// A task is connecting. With high latency an attempt takes longer than a heartbeat, so it must outlive the request that began it.
-    Connecting(AbortOnDropHandle<Dialed>),
-    Open(Box<Open>),
+    Connecting(AbortOnDropHandle<DialResult>),
+    Open(Box<OpenLink>),
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenLink {
     wire: Wire,
     out: Vec<u8>,
     last_id: u64,
@@ -80,7 +80,7 @@ pub(super) enum LinkError {
     #[error("the peer failed: {0}")]
     Failed(String),
     #[error("the peer sent the unexpected response {0}")]
-    OutOfTurn(String),
+    UnexpectedFrame(String),
 }
 
 impl Link {
@@ -118,7 +118,7 @@ impl Link {
             let kept = self.is_open();
             let open = self.open(start, deadline).await?;
             match open.exchange(kind, &mut payload, interval, start..deadline).await {
-                Ok(answer) => return answer_of(answer),
+                Ok(response) => return response_payload(response),
                 // The connection itself is sound: a late response is skipped when it arrives.
                 Err(error @ (LinkError::TimedOut { .. } | LinkError::TooLong(_))) => return Err(error),
                 Err(error) => {
@@ -139,7 +139,7 @@ impl Link {
         }
     }
 
-    async fn open(&mut self, start: Instant, deadline: Instant) -> Result<&mut Open, LinkError> {
+    async fn open(&mut self, start: Instant, deadline: Instant) -> Result<&mut OpenLink, LinkError> {
         if !self.is_open() {
             self.connect(start, deadline).await?;
         }
@@ -158,11 +158,11 @@ impl Link {
         let dialed = dialed.map_err(|_| LinkError::Connecting { waited_ms: start.elapsed().as_millis() })?;
         self.state = State::Idle;
         let (wire, _) = dialed.map_err(|error| LinkError::Stopped(error.to_string()))?.map_err(LinkError::Connect)?;
-        self.state = State::Open(Box::new(Open::new(wire)));
+        self.state = State::Open(Box::new(OpenLink::new(wire)));
         Ok(())
     }
 
-    fn start_connecting(&self) -> AbortOnDropHandle<Dialed> {
+    fn start_connecting(&self) -> AbortOnDropHandle<DialResult> {
         let (dialer, target, purpose) = (self.dialer.clone(), self.target.clone(), self.purpose);
         let stop = self.tasks.stop.clone();
         let dial = async move {
@@ -175,9 +175,9 @@ impl Link {
     }
 }
 
-impl Open {
-    fn new(wire: Wire) -> Open {
-        Open { wire, out: Vec::new(), last_id: 0, answered_id: 0, writing: false }
+impl OpenLink {
+    fn new(wire: Wire) -> OpenLink {
+        OpenLink { wire, out: Vec::new(), last_id: 0, answered_id: 0, writing: false }
     }
 
     async fn exchange(
@@ -211,22 +211,22 @@ impl Open {
     /// since this call began, so it must not extend a lease.
     async fn response_from(&mut self, first_id: u64) -> Result<Frame, LinkError> {
         loop {
-            let answer = self.wire.next().await.map_err(LinkError::Receive)?;
-            if answer.id <= self.answered_id || answer.id > self.last_id {
-                return Err(LinkError::OutOfTurn(format!("{:?} {}", answer.kind, answer.id)));
+            let response = self.wire.next().await.map_err(LinkError::Receive)?;
+            if response.id <= self.answered_id || response.id > self.last_id {
+                return Err(LinkError::UnexpectedFrame(format!("{:?} {}", response.kind, response.id)));
             }
-            self.answered_id = answer.id;
-            if answer.id >= first_id {
-                return Ok(answer);
+            self.answered_id = response.id;
+            if response.id >= first_id {
+                return Ok(response);
             }
         }
     }
 }
 
-fn answer_of(frame: Frame) -> Result<Bytes, LinkError> {
+fn response_payload(frame: Frame) -> Result<Bytes, LinkError> {
     match frame.kind {
-        Kind::Answer => Ok(frame.payload),
+        Kind::Response => Ok(frame.payload),
         Kind::Failed => Err(LinkError::Failed(String::from_utf8_lossy(&frame.payload).into_owned())),
-        other => Err(LinkError::OutOfTurn(format!("{other:?}"))),
+        other => Err(LinkError::UnexpectedFrame(format!("{other:?}"))),
     }
 }

@@ -8,29 +8,29 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// How long the same message about the same peer is not repeated.
-const QUIET: Duration = Duration::from_secs(30);
+const THROTTLE_PERIOD: Duration = Duration::from_secs(30);
 /// Number of messages that are remembered. When it is reached, all are forgotten, so further messages are logged: so many
 /// different ones are news in themselves.
 const REMEMBERED_MAX: usize = 256;
 
 /// The messages that were logged recently.
 #[derive(Debug, Default)]
-pub(super) struct Quiet {
-    said: Mutex<HashMap<String, Instant>>,
+pub(super) struct LogThrottle {
+    logged_at: Mutex<HashMap<String, Instant>>,
 }
 
-impl Quiet {
+impl LogThrottle {
     /// Returns whether to log this message. If so, remembers it.
-    pub(super) fn is_news(&self, peer: impl Display, text: &str, now: Instant) -> bool {
+    pub(super) fn should_log(&self, peer: impl Display, text: &str, now: Instant) -> bool {
         let thing = format!("{peer}: {text}");
-        let mut said = lock(&self.said);
-        if said.get(&thing).is_some_and(|at| now.duration_since(*at) < QUIET) {
+        let mut message = lock(&self.logged_at);
+        if message.get(&thing).is_some_and(|at| now.duration_since(*at) < THROTTLE_PERIOD) {
             return false;
         }
-        if said.len() >= REMEMBERED_MAX {
-            said.clear();
+        if message.len() >= REMEMBERED_MAX {
+            message.clear();
         }
-        said.insert(thing, now);
+        message.insert(thing, now);
         true
     }
 }
@@ -42,11 +42,11 @@ mod tests {
 
     #[test]
     fn a_repeated_refusal_is_logged_rarely_and_a_new_one_at_once() {
-        let (quiet, now) = (Quiet::default(), Instant::now());
+        let (quiet, now) = (LogThrottle::default(), Instant::now());
         let home = IpAddr::from([127, 0, 0, 1]);
-        assert!(quiet.is_news(home, "a", now));
-        assert!(!quiet.is_news(home, "a", now + QUIET / 2));
-        assert!(quiet.is_news(home, "b", now));
-        assert!(quiet.is_news(home, "a", now + QUIET));
+        assert!(quiet.should_log(home, "a", now));
+        assert!(!quiet.should_log(home, "a", now + THROTTLE_PERIOD / 2));
+        assert!(quiet.should_log(home, "b", now));
+        assert!(quiet.should_log(home, "a", now + THROTTLE_PERIOD));
     }
 }

@@ -26,11 +26,11 @@ mod stream;
 
 pub use client::PeerClient;
 pub use disk_state::DiskState;
-pub use disks::Disks;
-pub use enrol::{EnrolError, Enrolled, enrol, who};
+pub use disks::DiskStates;
+pub use enrol::{EnrolError, EnrolResponse, enrol, server_identity};
 pub use frame::FrameError;
 pub use greeting::Greeting;
-pub use handshake::{ConnectError, HandshakeError, Known, LocalIdentity, PeerIdentity};
+pub use handshake::{ConnectError, HandshakeError, LocalIdentity, NodeIdStatus, PeerIdentity};
 pub use mux::{CallError, LostReason, NotSentReason};
 pub use pool::Pool;
 pub use probe::Probe;
@@ -51,7 +51,7 @@ use tokio::runtime::Handle;
 /// The facts that a leader reports about itself with its entries and heartbeats. A leader that is cut off still tries to reach the
 /// others. A follower that receives its messages must not treat it as one that can acknowledge writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LeaderStanding {
+pub enum QuorumStatus {
     /// As far as the leader knows, a majority acknowledges it.
     Acknowledged,
     /// The leader has had no contact with a majority for longer than a lease.
@@ -69,17 +69,17 @@ pub trait PeerHandler: Send + Sync + 'static {
     }
 
     /// Returns the disk states that this node remembers of the others; `None` before it is a member.
-    fn disks(&self) -> Option<&Disks> {
+    fn disks(&self) -> Option<&DiskStates> {
         None
     }
 
     /// Returns what the state says about a node id. Called for each connection of a member.
-    fn known(&self, node_id: u64) -> Known;
+    fn id_status(&self, node_id: u64) -> NodeIdStatus;
 
     fn append(
         &self,
         request: AppendEntriesRequest,
-        leader: LeaderStanding,
+        leader: QuorumStatus,
     ) -> impl Future<Output = Result<AppendEntriesResponse, String>> + Send;
 
     fn vote(&self, request: VoteRequest) -> impl Future<Output = Result<VoteResponse, String>> + Send;
@@ -117,12 +117,12 @@ pub trait PeerHandler: Send + Sync + 'static {
     }
 
     /// Takes over the connection of an agent.
-    fn agent(&self, connection: AgentConnection) {
+    fn serve_agent(&self, connection: AgentConnection) {
         drop(connection);
     }
 
     /// Called when a client was refused, with the reason. Repeats for the same reason and address are reported at intervals.
-    fn turned_away(&self, from: SocketAddr, why: &str);
+    fn on_rejected(&self, from: SocketAddr, why: &str);
 
     /// Answers the request of a node without a certificate. Nothing is known about it except what the request proves, and a proof
     /// is valid only for the exporter of this connection.

@@ -8,7 +8,7 @@ use super::handshake::{ConnectError, Dialer, Target};
 use super::link::Tasks;
 use super::protocol::{FRAME_BYTES_MAX, Kind, Purpose};
 use super::stream::{FrameReader, Stream};
-use crate::metrics::{Counted, PeerMetrics};
+use crate::metrics::{GaugeGuard, PeerMetrics};
 use crate::telemetry::chain;
 use bytes::Bytes;
 use konsul_api::sync::lock;
@@ -28,7 +28,7 @@ const QUEUE_MAX: usize = 4096;
 /// Requests are collected into one write up to this size.
 const COALESCE_BYTES: usize = 256 << 10;
 /// An unused connection is closed after this time.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a connection that takes no more requests is checked for unanswered ones.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -88,7 +88,7 @@ struct Call {
     id: u64,
     request: Bytes,
     /// Set by the writer, or by the caller when it gives up, whichever comes first.
-    settled: Arc<AtomicBool>,
+    claimed: Arc<AtomicBool>,
     reply: Reply,
 }
 
@@ -114,8 +114,8 @@ impl Pending {
 }
 
 /// Sends the result to the caller. If the caller has given up, the result is dropped.
-fn reply_to(reply: Reply, answer: Result<Bytes, Failure>) {
-    if reply.send(answer).is_err() {
+fn reply_to(reply: Reply, response: Result<Bytes, Failure>) {
+    if reply.send(response).is_err() {
         debug!("a response arrived after its timeout");
     }
 }
@@ -152,26 +152,26 @@ impl Mux {
         if request.len() > REQUEST_BYTES_MAX {
             return Err(self.failed(Failure::NotSent(NotSentReason::TooLong { bytes: request.len() })));
         }
-        let _counted = Counted::new(&self.metrics.calls_in_flight);
+        let _counted = GaugeGuard::new(&self.metrics.calls_in_flight);
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
-        let (reply, answer) = oneshot::channel();
-        let settled = Arc::new(AtomicBool::new(false));
-        let waiting = Waiting { id, settled: Arc::clone(&settled), pending: &self.pending };
-        let call = Call { id, request, settled, reply };
+        let (reply, response) = oneshot::channel();
+        let claimed = Arc::new(AtomicBool::new(false));
+        let waiting = CallGuard { id, claimed: Arc::clone(&claimed), pending: &self.pending };
+        let call = Call { id, request, claimed, reply };
         let waited_ms = || start.elapsed().as_millis();
         match timeout_at(deadline, self.queue.send(call)).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(self.failed(Failure::NotSent(NotSentReason::Closed))),
             Err(_) => return Err(self.failed(Failure::NotSent(NotSentReason::TimedOut { waited_ms: waited_ms() }))),
         }
-        let answer = match timeout_at(deadline, answer).await {
-            Ok(Ok(answer)) => answer,
+        let response = match timeout_at(deadline, response).await {
+            Ok(Ok(response)) => response,
             Ok(Err(_)) if waiting.give_up() => Err(Failure::NotSent(NotSentReason::Closed)),
             Ok(Err(_)) => Err(Failure::Lost(LostReason::Broken("this node is stopping".to_owned()))),
             Err(_) if waiting.give_up() => Err(Failure::NotSent(NotSentReason::TimedOut { waited_ms: waited_ms() })),
             Err(_) => Err(Failure::Lost(LostReason::TimedOut { waited_ms: waited_ms() })),
         };
-        answer.map_err(|failure| self.failed(failure))
+        response.map_err(|failure| self.failed(failure))
     }
 
     fn failed(&self, failure: Failure) -> CallError {
@@ -184,20 +184,20 @@ impl Mux {
 }
 
 /// A caller that waits for a response. Dropping this removes its request from the pending ones.
-struct Waiting<'a> {
+struct CallGuard<'a> {
     id: u64,
-    settled: Arc<AtomicBool>,
+    claimed: Arc<AtomicBool>,
     pending: &'a Pending,
 }
 
-impl Waiting<'_> {
+impl CallGuard<'_> {
     /// Gives up the request. Returns true if it was not sent and will never be.
     fn give_up(&self) -> bool {
-        !self.settled.swap(true, Ordering::AcqRel)
+        !self.claimed.swap(true, Ordering::AcqRel)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
         // An answered request is no longer in the table. One that was not written is not in the table either, and will never be.
         if !self.give_up() {
@@ -225,7 +225,7 @@ impl Driver {
             Ok((wire, _)) => wire.split(),
             Err(error) => {
                 let (peer, why) = (self.target.label(), chain(&error));
-                if self.dialer.unreached.is_news(&peer, &why, Instant::now().into_std()) {
+                if self.dialer.log_throttle.should_log(&peer, &why, Instant::now().into_std()) {
                     info!(peer, error = why, "peer not reached");
                 }
                 return self.refuse_queued(&NotSentReason::Connect(Arc::new(error))).await;
@@ -234,7 +234,7 @@ impl Driver {
         let ended = tokio::select! {
             () = &mut stopped => "this node is stopping".to_owned(),
             ended = write_calls(write, &mut self.calls, &self.pending) => ended,
-            ended = read_answers(&mut read, &self.pending) => ended,
+            ended = read_responses(&mut read, &self.pending) => ended,
         };
         debug!(peer = self.target.label(), reason = ended, "forward connection ended");
         self.calls.close();
@@ -254,7 +254,7 @@ impl Driver {
 async fn write_calls(mut write: WriteHalf<Stream>, calls: &mut mpsc::Receiver<Call>, pending: &Pending) -> String {
     let mut out = Vec::new();
     loop {
-        let call = match timeout(IDLE_MAX, calls.recv()).await {
+        let call = match timeout(IDLE_TIMEOUT, calls.recv()).await {
             Ok(Some(call)) => call,
             Ok(None) => {
                 // The pool dropped this connection. Requests that were sent are still answered; each caller has its own time limit.
@@ -286,7 +286,7 @@ async fn write_calls(mut write: WriteHalf<Stream>, calls: &mut mpsc::Receiver<Ca
 /// Enters the request into the table before it is marked as written: a caller that gives up after that finds it in the table.
 fn put_call(out: &mut Vec<u8>, call: Call, pending: &Pending) {
     pending.lock().insert(call.id, call.reply);
-    if call.settled.swap(true, Ordering::AcqRel) {
+    if call.claimed.swap(true, Ordering::AcqRel) {
         pending.lock().remove(&call.id);
         return;
     }
@@ -295,15 +295,15 @@ fn put_call(out: &mut Vec<u8>, call: Call, pending: &Pending) {
 }
 
 /// Passes responses to their callers. Returns the reason why it ended.
-async fn read_answers(read: &mut FrameReader, pending: &Pending) -> String {
+async fn read_responses(read: &mut FrameReader, pending: &Pending) -> String {
     loop {
         let frame = match read.next().await {
             Ok(frame) => frame,
             Err(error @ FrameError::Closed) => return error.to_string(),
             Err(error) => return chain(&error),
         };
-        let answer = match frame.kind {
-            Kind::Answer => Ok(frame.payload),
+        let response = match frame.kind {
+            Kind::Response => Ok(frame.payload),
             Kind::Failed => {
                 let text = String::from_utf8_lossy(&frame.payload).into_owned();
                 Err(Failure::Lost(LostReason::Failed(text)))
@@ -312,7 +312,7 @@ async fn read_answers(read: &mut FrameReader, pending: &Pending) -> String {
         };
         // `None` means that the caller gave up.
         if let Some(reply) = { pending.lock().remove(&frame.id) } {
-            reply_to(reply, answer);
+            reply_to(reply, response);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! All connections that this node opens, by node and purpose.
 
-use super::LeaderStanding;
-use super::disks::Disks;
+use super::QuorumStatus;
+use super::disks::DiskStates;
 use super::frame;
 use super::handshake::{ConnectError, Dialer, LocalIdentity, PeerIdentity, Target};
 use super::link::{Link, Tasks};
@@ -10,7 +10,7 @@ use super::protocol::{Kind, Purpose};
 use super::stream::{Encryption, Transport, Wire};
 use crate::metrics::PeerMetrics;
 use crate::raft_types::NodeInfo;
-use crate::storage::Patience;
+use crate::storage::ElectionGrace;
 use crate::telemetry::chain;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -40,33 +40,33 @@ struct Shared {
     /// Vote connections that are not in use at the moment.
     votes: Mutex<HashMap<u64, Link>>,
     /// The highest commit index that was sent to any peer.
-    told_committed: AtomicU64,
+    sent_commit: AtomicU64,
     /// Notified when a reader waits for the newest commit index on a follower.
     urgent_commit: Notify,
     /// Whether this node leads without contact to a majority.
     cut_off: AtomicBool,
     /// Index up to which entries are about to be purged. A follower that needs one of them gets a snapshot.
-    not_sent: AtomicU64,
-    book: ArcSwap<Book>,
+    purge_floor: AtomicU64,
+    addresses: ArcSwap<AddressBook>,
     /// Notified when the file of a snapshot may be damaged.
-    snapshot_doubted: Notify,
+    snapshot_suspect: Notify,
     _stop: DropGuard,
 }
 
 /// The address of each member.
-type Book = HashMap<u64, MemberAddress>;
+type AddressBook = HashMap<u64, MemberAddress>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct MemberAddress {
     /// The address in the membership.
-    stated: String,
+    in_membership: String,
     /// The address that the member itself reported since the membership was last written.
-    heard: Option<String>,
+    announced: Option<String>,
 }
 
 impl MemberAddress {
     fn address(&self) -> &str {
-        self.heard.as_deref().unwrap_or(&self.stated)
+        self.announced.as_deref().unwrap_or(&self.in_membership)
     }
 }
 
@@ -77,25 +77,26 @@ impl Pool {
         let stop = CancellationToken::new();
         let (runtime, requests) = (Handle::current(), requests.clone());
         let tasks = Tasks { tracker: TaskTracker::new(), stop: stop.clone(), runtime, requests };
-        let (forward, votes, told_committed, cut_off, not_sent, encryption, book, patience) = Default::default();
+        let (forward, votes, sent_commit, cut_off, purge_floor, encryption, addresses, election_grace) =
+            Default::default();
         let left_behind = watch::Sender::new(None);
         let local = Arc::new(ArcSwap::from_pointee(local));
-        let (unreached, disks) = (Arc::default(), Disks::default());
-        let dialer = Dialer { transport, local, metrics, encryption, left_behind, unreached, disks, patience };
+        let (log_throttle, disks) = (Arc::default(), DiskStates::default());
+        let dialer = Dialer { transport, local, metrics, encryption, left_behind, log_throttle, disks, election_grace };
         let _stop = stop.drop_guard();
         let urgent_commit = Notify::new();
-        let snapshot_doubted = Notify::new();
+        let snapshot_suspect = Notify::new();
         let shared = Shared {
             dialer,
             tasks,
             forward,
             votes,
-            told_committed,
+            sent_commit,
             urgent_commit,
             cut_off,
-            not_sent,
-            book,
-            snapshot_doubted,
+            purge_floor,
+            addresses,
+            snapshot_suspect,
             _stop,
         };
         Pool { shared: Arc::new(shared) }
@@ -107,12 +108,12 @@ impl Pool {
     }
 
     /// Returns the runtime that sends requests to other members.
-    pub fn requests(&self) -> &Handle {
+    pub fn request_runtime(&self) -> &Handle {
         &self.shared.tasks.requests
     }
 
     /// Returns the disk states that this node remembers of the others.
-    pub fn disks(&self) -> &Disks {
+    pub fn disks(&self) -> &DiskStates {
         &self.shared.dialer.disks
     }
 
@@ -161,7 +162,7 @@ impl Pool {
             Err(CallError::NotSent { reason: NotSentReason::Closed, .. }) => {
                 self.forward(&target).call(request, start, deadline).await
             }
-            answer => answer,
+            response => response,
         }
     }
 
@@ -173,11 +174,11 @@ impl Pool {
         timeout: Duration,
     ) -> Result<(PeerIdentity, Bytes), CallError> {
         let target = Target { node_id: 0, name: None, address: address.to_owned() };
-        self.ask_apart(&target, (Purpose::Join, Kind::Join), request, timeout).await
+        self.dial_and_call(&target, (Purpose::Join, Kind::Join), request, timeout).await
     }
 
     /// Like [`Pool::call`], but over a separate connection, and only to the address in `info`.
-    pub async fn call_apart(
+    pub async fn call_dedicated(
         &self,
         node_id: u64,
         info: &NodeInfo,
@@ -185,8 +186,8 @@ impl Pool {
         timeout: Duration,
     ) -> Result<Bytes, CallError> {
         let target = Target { node_id, name: Some(info.name.clone()), address: info.rpc.clone() };
-        let (_, answer) = self.ask_apart(&target, (Purpose::Forward, Kind::Forward), request, timeout).await?;
-        Ok(answer)
+        let (_, response) = self.dial_and_call(&target, (Purpose::Forward, Kind::Forward), request, timeout).await?;
+        Ok(response)
     }
 
     /// Sends a request over a separate connection to the member at `address`, whichever member that is.
@@ -197,10 +198,10 @@ impl Pool {
         timeout: Duration,
     ) -> Result<(PeerIdentity, Bytes), CallError> {
         let target = Target { node_id: 0, name: None, address: address.to_owned() };
-        self.ask_apart(&target, (Purpose::Forward, Kind::Forward), request, timeout).await
+        self.dial_and_call(&target, (Purpose::Forward, Kind::Forward), request, timeout).await
     }
 
-    async fn ask_apart(
+    async fn dial_and_call(
         &self,
         target: &Target,
         (purpose, kind): (Purpose, Kind),
@@ -218,10 +219,10 @@ impl Pool {
         let dialed = dialed.map_err(|_| not_sent(NotSentReason::TimedOut { waited_ms: waited_ms() }))?;
         let (mut wire, peer) =
             dialed.map_err(|error: ConnectError| not_sent(NotSentReason::Connect(Arc::new(error))))?;
-        let asked = timeout_at(deadline, ask(&mut wire, &out)).await;
-        let answer = asked.unwrap_or_else(|_| Err(LostReason::TimedOut { waited_ms: waited_ms() }));
-        match answer {
-            Ok(answer) => Ok((peer, answer)),
+        let requested = timeout_at(deadline, exchange(&mut wire, &out)).await;
+        let response = requested.unwrap_or_else(|_| Err(LostReason::TimedOut { waited_ms: waited_ms() }));
+        match response {
+            Ok(response) => Ok((peer, response)),
             Err(reason) => Err(CallError::Lost { peer: target.label(), reason }),
         }
     }
@@ -229,12 +230,15 @@ impl Pool {
     /// Updates the members. Connections to nodes that left or moved are closed once their pending requests are answered.
     pub fn retain<'a>(&self, members: impl IntoIterator<Item = (u64, &'a NodeInfo)>) {
         let members: Vec<(u64, &NodeInfo)> = members.into_iter().collect();
-        self.shared.book.rcu(|book| {
+        self.shared.addresses.rcu(|book| {
             let place = |(id, info): &(u64, &NodeInfo)| {
-                let kept = book.get(id).filter(|place| place.stated == info.rpc);
-                (*id, kept.cloned().unwrap_or_else(|| MemberAddress { stated: info.rpc.clone(), heard: None }))
+                let kept = book.get(id).filter(|place| place.in_membership == info.rpc);
+                (
+                    *id,
+                    kept.cloned().unwrap_or_else(|| MemberAddress { in_membership: info.rpc.clone(), announced: None }),
+                )
             };
-            members.iter().map(place).collect::<Book>()
+            members.iter().map(place).collect::<AddressBook>()
         });
         let targets: HashMap<u64, Target> = members.into_iter().map(|(id, info)| (id, self.target(id, info))).collect();
         self.lock_forward().retain(|id, mux| targets.get(id).is_some_and(|target| mux.serves(target)));
@@ -247,12 +251,12 @@ impl Pool {
 
     /// Records the address that a member reported for itself. It is used until the membership changes that member's address. Returns
     /// whether the address is new.
-    pub fn heard_at(&self, node_id: u64, address: &str) -> bool {
-        let news = self.shared.book.load().get(&node_id).is_some_and(|place| place.address() != address);
-        self.shared.book.rcu(|book| {
-            let mut book = Book::clone(book);
+    pub fn record_address(&self, node_id: u64, address: &str) -> bool {
+        let news = self.shared.addresses.load().get(&node_id).is_some_and(|place| place.address() != address);
+        self.shared.addresses.rcu(|book| {
+            let mut book = AddressBook::clone(book);
             if let Some(place) = book.get_mut(&node_id) {
-                place.heard = (place.stated != address).then(|| address.to_owned());
+                place.announced = (place.in_membership != address).then(|| address.to_owned());
             }
             book
         });
@@ -265,12 +269,12 @@ impl Pool {
     }
 
     /// Waits until a snapshot could not be read, or a member has refused it.
-    pub async fn snapshot_is_doubted(&self) {
-        self.shared.snapshot_doubted.notified().await;
+    pub async fn until_snapshot_suspect(&self) {
+        self.shared.snapshot_suspect.notified().await;
     }
 
-    pub(super) fn doubt_snapshot(&self) {
-        self.shared.snapshot_doubted.notify_one();
+    pub(super) fn mark_snapshot_suspect(&self) {
+        self.shared.snapshot_suspect.notify_one();
     }
 
     /// Closes all connections, and returns when all tasks have ended.
@@ -283,52 +287,52 @@ impl Pool {
     }
 
     /// Returns the highest commit index that was sent to any peer: a follower of this node may already have applied up to it.
-    pub fn told_committed(&self) -> u64 {
-        self.shared.told_committed.load(Ordering::SeqCst)
+    pub fn sent_commit(&self) -> u64 {
+        self.shared.sent_commit.load(Ordering::SeqCst)
     }
 
     /// Records a commit index. Must be called before the index is sent.
-    pub(super) fn tells_committed(&self, index: u64) {
-        self.shared.told_committed.fetch_max(index, Ordering::SeqCst);
+    pub(super) fn record_sent_commit(&self, index: u64) {
+        self.shared.sent_commit.fetch_max(index, Ordering::SeqCst);
     }
 
     /// Sends the newest commit index at once, because a follower has a reader that waits for it.
-    pub fn hurry_commit(&self) {
+    pub fn send_commit_now(&self) {
         self.shared.urgent_commit.notify_waiters();
     }
 
-    /// Waits for the next call of [`Pool::hurry_commit`].
-    pub(super) async fn commit_is_urgent(&self) {
+    /// Waits for the next call of [`Pool::send_commit_now`].
+    pub(super) async fn until_commit_urgent(&self) {
         self.shared.urgent_commit.notified().await;
     }
 
     /// Sets the standing that every append reports from now on.
-    pub fn set_standing(&self, standing: LeaderStanding) {
-        self.shared.cut_off.store(standing == LeaderStanding::CutOff, Ordering::Relaxed);
+    pub fn set_quorum_status(&self, standing: QuorumStatus) {
+        self.shared.cut_off.store(standing == QuorumStatus::CutOff, Ordering::Relaxed);
     }
 
-    pub(super) fn standing(&self) -> LeaderStanding {
+    pub(super) fn quorum_status(&self) -> QuorumStatus {
         let cut_off = self.shared.cut_off.load(Ordering::Relaxed);
-        if cut_off { LeaderStanding::CutOff } else { LeaderStanding::Acknowledged }
+        if cut_off { QuorumStatus::CutOff } else { QuorumStatus::Acknowledged }
     }
 
     /// Withholds the pre-votes of this node while it waits for an election.
-    pub fn set_patience(&self, patience: Patience) {
-        assert!(self.shared.dialer.patience.set(patience).is_ok(), "a node has one log");
+    pub fn set_election_grace(&self, election_grace: ElectionGrace) {
+        assert!(self.shared.dialer.election_grace.set(election_grace).is_ok(), "a node has one log");
     }
 
     pub(super) fn allow_pre_vote(&self) -> Result<(), &'static str> {
-        self.shared.dialer.patience.get().map_or(Ok(()), Patience::allow_pre_vote)
+        self.shared.dialer.election_grace.get().map_or(Ok(()), ElectionGrace::allow_pre_vote)
     }
 
     /// Stops sending entries up to this index, so that they can be purged.
-    pub fn send_entries_behind(&self, index: u64) {
-        self.shared.not_sent.store(index, Ordering::Relaxed);
+    pub fn set_purge_floor(&self, index: u64) {
+        self.shared.purge_floor.store(index, Ordering::Relaxed);
     }
 
     /// Returns whether a follower whose log ends at `last` needs entries that are about to be purged.
     pub(super) fn needs_snapshot(&self, last: u64) -> bool {
-        last < self.shared.not_sent.load(Ordering::Relaxed)
+        last < self.shared.purge_floor.load(Ordering::Relaxed)
     }
 
     pub(super) fn dialer(&self) -> &Dialer {
@@ -341,22 +345,22 @@ impl Pool {
     }
 
     /// Returns whether this connection leads to the node's current address.
-    pub(super) fn leads_to(&self, link: &Link, node_id: u64) -> bool {
-        self.shared.book.load().get(&node_id).is_none_or(|place| link.target().address == place.address())
+    pub(super) fn is_link_current(&self, link: &Link, node_id: u64) -> bool {
+        self.shared.addresses.load().get(&node_id).is_none_or(|place| link.target().address == place.address())
     }
 
     /// Returns the node with its current address. openraft keeps the address that the membership had when it first connected to the node.
     fn target(&self, node_id: u64, info: &NodeInfo) -> Target {
-        let book = self.shared.book.load();
+        let book = self.shared.addresses.load();
         let address = book.get(&node_id).map_or(info.rpc.as_str(), MemberAddress::address);
         Target { node_id, name: Some(info.name.clone()), address: address.to_owned() }
     }
 
     /// Takes the vote connection to that node until the result is dropped. If the connection is in use, creates another one.
-    pub(super) fn vote_link(&self, node_id: u64, info: &NodeInfo) -> Borrowed<'_> {
+    pub(super) fn vote_link(&self, node_id: u64, info: &NodeInfo) -> BorrowedLink<'_> {
         let kept = self.lock_votes().remove(&node_id).filter(|link| *link.target() == self.target(node_id, info));
         let link = kept.unwrap_or_else(|| self.link(node_id, info, Purpose::Vote));
-        Borrowed { pool: self, node_id, link: Some(link) }
+        BorrowedLink { pool: self, node_id, link: Some(link) }
     }
 
     fn forward(&self, target: &Target) -> Arc<Mux> {
@@ -378,11 +382,11 @@ impl Pool {
     }
 }
 
-async fn ask(wire: &mut Wire, request: &[u8]) -> Result<Bytes, LostReason> {
+async fn exchange(wire: &mut Wire, request: &[u8]) -> Result<Bytes, LostReason> {
     wire.send(request).await.map_err(|error| LostReason::Broken(chain(&error)))?;
     let frame = wire.next().await.map_err(|error| LostReason::Broken(chain(&error)))?;
     match frame.kind {
-        Kind::Answer => Ok(frame.payload),
+        Kind::Response => Ok(frame.payload),
         Kind::Failed => Err(LostReason::Failed(String::from_utf8_lossy(&frame.payload).into_owned())),
         other => Err(LostReason::Broken(format!("the peer answered {other:?}"))),
     }
@@ -390,13 +394,13 @@ async fn ask(wire: &mut Wire, request: &[u8]) -> Result<Bytes, LostReason> {
 
 /// A vote connection in use. It returns to the pool when it is dropped, even if the vote was given up.
 #[derive(Debug)]
-pub(super) struct Borrowed<'a> {
+pub(super) struct BorrowedLink<'a> {
     pool: &'a Pool,
     node_id: u64,
     link: Option<Link>,
 }
 
-impl Deref for Borrowed<'_> {
+impl Deref for BorrowedLink<'_> {
     type Target = Link;
 
     fn deref(&self) -> &Link {
@@ -404,13 +408,13 @@ impl Deref for Borrowed<'_> {
     }
 }
 
-impl DerefMut for Borrowed<'_> {
+impl DerefMut for BorrowedLink<'_> {
     fn deref_mut(&mut self) -> &mut Link {
         self.link.as_mut().expect("only drop takes it")
     }
 }
 
-impl Drop for Borrowed<'_> {
+impl Drop for BorrowedLink<'_> {
     fn drop(&mut self) {
         if let Some(link) = self.link.take() {
             self.pool.lock_votes().insert(self.node_id, link);

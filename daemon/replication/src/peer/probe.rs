@@ -24,7 +24,7 @@ impl Probe {
         request: &[u8],
         limit: Duration,
     ) -> Option<Bytes> {
-        self.0.take_if(|link| !pool.leads_to(link, node_id));
+        self.0.take_if(|link| !pool.is_link_current(link, node_id));
         let link = self.0.get_or_insert_with(|| pool.link(node_id, info, Purpose::Forward));
         let response = link.call(Kind::Forward, |out| out.extend_from_slice(request), limit).await;
         response.inspect_err(|error| tracing::debug!(node_id, error = chain(error), "a probe has failed")).ok()

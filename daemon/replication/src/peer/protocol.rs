@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The client's first frame is `Hello`, and the server's first is `Welcome` or `Refused`. These have at most 4 KiB and must
-//! arrive within 5 s. The purpose in `Hello` decides what follows. A request is answered by an `Answer` or `Failed` frame with its id.
+//! arrive within 5 s. The purpose in `Hello` decides what follows. A request is answered by an `Response` or `Failed` frame with its id.
 //!
 //! | purpose  | requests                                 | order                                                      |
 //! |----------|------------------------------------------|------------------------------------------------------------|
@@ -21,7 +21,7 @@
 //! An unknown kind ends the connection. Payloads start with a version of their own (see `codec`).
 //!
 //! A client without a certificate requests the TLS protocol (ALPN) `konsul-join/1`. Such a connection carries one frame
-//! `Enrol`, answered by one `Answer`, and nothing else. On other connections `Enrol` is an unexpected kind.
+//! `Enrol`, answered by one `Response`, and nothing else. On other connections `Enrol` is an unexpected kind.
 
 use super::greeting::Greeting;
 use konsul_state::{DecodeError, Reader, Writer};
@@ -60,7 +60,7 @@ pub(super) enum Kind {
     SnapshotData,
     SnapshotEnd,
     /// The response to the request with the same id.
-    Answer,
+    Response,
     /// The request with the same id failed. The payload is a message for operators.
     Failed,
     /// The request with the same id is still in progress.
@@ -83,7 +83,7 @@ impl Kind {
             Kind::SnapshotBegin => 0x18,
             Kind::SnapshotData => 0x19,
             Kind::SnapshotEnd => 0x1a,
-            Kind::Answer => 0x80,
+            Kind::Response => 0x80,
             Kind::Failed => 0x81,
             Kind::Working => 0x82,
         }
@@ -104,7 +104,7 @@ impl Kind {
             0x18 => Kind::SnapshotBegin,
             0x19 => Kind::SnapshotData,
             0x1a => Kind::SnapshotEnd,
-            0x80 => Kind::Answer,
+            0x80 => Kind::Response,
             0x81 => Kind::Failed,
             0x82 => Kind::Working,
             _ => return None,
@@ -343,14 +343,14 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn every_kind_survives_its_byte_and_no_two_share_one() {
+    fn frame_kinds_have_unique_bytes_and_round_trip() {
         let known: Vec<Kind> = (0..=u8::MAX).filter_map(Kind::from_byte).collect();
         assert_eq!(known.len(), 16);
         known.iter().for_each(|kind| assert_eq!(Kind::from_byte(kind.byte()), Some(*kind)));
     }
 
     #[test]
-    fn versions_meet_at_the_newest_in_common_or_not_at_all() {
+    fn negotiation_picks_the_newest_common_version_or_fails() {
         let hello = |version_min, version_max| Hello {
             version_min,
             version_max,
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_version_knew_no_epoch() {
+    fn a_handshake_without_an_epoch_decodes_as_epoch_zero() {
         let mut old = b"KNSL\x01\x01\x04".to_vec();
         old.extend_from_slice(&[7; 16]);
         old.extend_from_slice(b"\x02\x04beta\x01");

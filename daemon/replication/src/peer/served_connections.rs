@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 /// How long existing connections stay open after a node was removed.
-const FAREWELL: Duration = Duration::from_secs(2);
+const CLOSE_DELAY: Duration = Duration::from_secs(2);
 
 /// The connections of members that this node serves.
 #[derive(Debug, Clone, Default)]
@@ -29,21 +29,21 @@ struct Connections {
 /// One such connection. It is no longer tracked after this is dropped.
 #[derive(Debug)]
 pub(super) struct ServedConnection {
-    present: ServedConnections,
+    registry: ServedConnections,
     number: u64,
     /// Cancelled when the connection must be closed.
-    pub(super) cut: CancellationToken,
+    pub(super) close: CancellationToken,
 }
 
 impl ServedConnections {
     /// Adds a connection of this node.
-    pub(super) fn enter(&self, node_id: u64) -> ServedConnection {
-        let cut = CancellationToken::new();
+    pub(super) fn register(&self, node_id: u64) -> ServedConnection {
+        let close = CancellationToken::new();
         let mut connections = self.lock();
         connections.last += 1;
         let number = connections.last;
-        connections.served.insert(number, (node_id, cut.clone()));
-        ServedConnection { present: self.clone(), number, cut }
+        connections.served.insert(number, (node_id, close.clone()));
+        ServedConnection { registry: self.clone(), number, close }
     }
 
     /// Returns the ids of the connected nodes.
@@ -51,12 +51,12 @@ impl ServedConnections {
         self.lock().served.values().map(|(node_id, _)| *node_id).collect()
     }
 
-    /// Reports that this node was removed. Closes all its connections once [`FAREWELL`] has passed since the first report, so the caller
+    /// Reports that this node was removed. Closes all its connections once [`CLOSE_DELAY`] has passed since the first report, so the caller
     /// has to repeat the report.
     pub(super) fn retire(&self, node_id: u64, now: Instant) {
         let mut connections = self.lock();
         let since = *connections.retired.entry(node_id).or_insert(now);
-        if now.saturating_duration_since(since) >= FAREWELL {
+        if now.saturating_duration_since(since) >= CLOSE_DELAY {
             connections.served.values().filter(|(of, _)| *of == node_id).for_each(|(_, cut)| cut.cancel());
         }
     }
@@ -68,7 +68,7 @@ impl ServedConnections {
 
 impl Drop for ServedConnection {
     fn drop(&mut self) {
-        self.present.lock().served.remove(&self.number);
+        self.registry.lock().served.remove(&self.number);
     }
 }
 
@@ -77,20 +77,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_connections_of_a_retired_node_end_after_a_farewell_and_no_others() {
+    fn only_connections_of_a_retired_node_are_closed_after_the_delay() {
         let (present, now) = (ServedConnections::default(), Instant::now());
-        let (first, second, other) = (present.enter(2), present.enter(2), present.enter(3));
+        let (first, second, other) = (present.register(2), present.register(2), present.register(3));
         assert_eq!(present.nodes(), BTreeSet::from([2, 3]));
         present.retire(2, now);
-        present.retire(2, now + FAREWELL / 2);
-        assert!(!first.cut.is_cancelled(), "what it is passing on ends well");
-        present.retire(2, now + FAREWELL);
-        assert!(first.cut.is_cancelled() && second.cut.is_cancelled() && !other.cut.is_cancelled());
+        present.retire(2, now + CLOSE_DELAY / 2);
+        assert!(!first.close.is_cancelled(), "what it is passing on ends well");
+        present.retire(2, now + CLOSE_DELAY);
+        assert!(first.close.is_cancelled() && second.close.is_cancelled() && !other.close.is_cancelled());
         drop((first, second));
         assert_eq!(present.nodes(), BTreeSet::from([3]));
         // A connection whose handshake was under way when the node was removed.
-        let late = present.enter(2);
-        present.retire(2, now + FAREWELL * 2);
-        assert!(late.cut.is_cancelled(), "there is one farewell for a node");
+        let late = present.register(2);
+        present.retire(2, now + CLOSE_DELAY * 2);
+        assert!(late.close.is_cancelled(), "there is one farewell for a node");
     }
 }

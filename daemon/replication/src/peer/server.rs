@@ -8,14 +8,14 @@ use super::codec;
 use super::deferred_accept::defer_accept;
 use super::enrol::REQUEST_FRAME_BYTES_MAX;
 use super::frame::{self, Frame, FrameError};
-use super::handshake::{HandshakeError, Known, PeerIdentity, SILENCE_MAX_SERVER, admit};
-use super::log_throttle::Quiet;
+use super::handshake::{HandshakeError, NodeIdStatus, PeerIdentity, SERVER_TCP_TIMEOUT, server_handshake};
+use super::log_throttle::LogThrottle;
 use super::protocol::{HANDSHAKE_TIMEOUT, Kind, Purpose};
 use super::served_connections::ServedConnections;
 use super::snapshot::{self, ReceiveError};
 use super::stream::{AgentConnection, Incoming, Stream, Transport, Wire, set_options};
-use crate::clock::places::{Place, Places};
-use crate::metrics::{Counted, PeerMetrics};
+use crate::clock::slots::{ClientSlot, ClientSlots};
+use crate::metrics::{GaugeGuard, PeerMetrics};
 use crate::telemetry::chain;
 use bytes::Bytes;
 use konsul_state::Writer;
@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
 /// Pause after a failed accept, usually for lack of file descriptors, so that other connections can close theirs.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long requests in progress may still be answered after the stop signal.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of requests in progress on one forward connection.
@@ -43,17 +43,17 @@ const IN_FLIGHT_KIB_MAX: u32 = 64 << 10;
 const JOINERS_MAX: usize = 16;
 /// Connections from one address whose handshake is not complete, so that a host that connects and sends nothing cannot keep the members out.
 /// A member opens four or five connections at once, and a few members may share an address.
-const STRANGERS_MAX: usize = 32;
+const HANDSHAKES_PER_ADDRESS_MAX: usize = 32;
 /// A new connection takes none of these slots while it is silent for this time. Hosts that share an address often share their processors,
 /// too, and then many of them connect long before they send.
-const SILENT_S: usize = 1;
-const TOO_MANY_STRANGERS: &str = "too many connections from that address whose handshake is not done";
+const DEFER_ACCEPT_S: usize = 1;
+const TOO_MANY_HANDSHAKES: &str = "too many connections from that address whose handshake is not done";
 /// Handshakes of agents, in all and from one address. They have slots of their own, because thousands of hosts connect when a
 /// server stops, just when the members need new connections. All of these handshakes end well within the second that a host waits.
 pub const AGENT_HANDSHAKES_MAX: usize = 512;
 const AGENT_HANDSHAKES_PER_ADDRESS_MAX: usize = 128;
 /// How often the connected nodes are checked for removed ones.
-const LOOK: Duration = Duration::from_millis(500);
+const RETIRED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time limit for the request of a node without a certificate: its response needs a log entry and a membership change.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Responses are combined into one write up to this size.
@@ -101,7 +101,7 @@ enum ConnectionError {
 
 impl ConnectionError {
     /// Returns whether the client tried something forbidden, and did not merely disconnect.
-    fn is_an_attempt(&self) -> bool {
+    fn is_violation(&self) -> bool {
         match self {
             ConnectionError::Tls(error) => {
                 error.get_ref().is_some_and(|inner| inner.downcast_ref::<rustls::Error>().is_some())
@@ -131,14 +131,14 @@ pub async fn serve<H: PeerHandler>(
     metrics: PeerMetrics,
     stop: CancellationToken,
 ) {
-    defer_accept(&listener, SILENT_S);
+    defer_accept(&listener, DEFER_ACCEPT_S);
     let slots = Arc::new(Semaphore::new(limits.connections_max));
     let joiners = Arc::new(Semaphore::new(JOINERS_MAX));
-    let quiet = Arc::new(Quiet::default());
-    let strangers = Places::new(limits.connections_max, STRANGERS_MAX);
-    let agents = Places::new(AGENT_HANDSHAKES_MAX, AGENT_HANDSHAKES_PER_ADDRESS_MAX);
+    let quiet = Arc::new(LogThrottle::default());
+    let handshakes = ClientSlots::new(limits.connections_max, HANDSHAKES_PER_ADDRESS_MAX);
+    let agents = ClientSlots::new(AGENT_HANDSHAKES_MAX, AGENT_HANDSHAKES_PER_ADDRESS_MAX);
     let present = ServedConnections::default();
-    let mut look = interval(LOOK);
+    let mut look = interval(RETIRED_POLL_INTERVAL);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut connections = JoinSet::new();
     loop {
@@ -146,7 +146,7 @@ pub async fn serve<H: PeerHandler>(
             () = stop.cancelled() => break,
             accepted = listener.accept() => accepted,
             _ = look.tick() => {
-                cut_retired(handler.as_ref(), &present);
+                close_retired(handler.as_ref(), &present);
                 continue;
             }
             Some(ended) = connections.join_next(), if !connections.is_empty() => {
@@ -159,10 +159,10 @@ pub async fn serve<H: PeerHandler>(
         match accepted {
             Ok((stream, address)) => match Arc::clone(&slots).try_acquire_owned() {
                 Ok(slot) => {
-                    let Some(stranger) = strangers.enter(address.ip()) else {
+                    let Some(stranger) = handshakes.try_acquire(address.ip()) else {
                         metrics.refused.inc();
-                        if quiet.is_news(address.ip(), TOO_MANY_STRANGERS, Instant::now()) {
-                            warn!(peer = %address, error = TOO_MANY_STRANGERS, "peer connection refused");
+                        if quiet.should_log(address.ip(), TOO_MANY_HANDSHAKES, Instant::now()) {
+                            warn!(peer = %address, error = TOO_MANY_HANDSHAKES, "peer connection refused");
                         }
                         continue;
                     };
@@ -170,19 +170,23 @@ pub async fn serve<H: PeerHandler>(
                         transport: transport.clone(),
                         handler: Arc::clone(&handler),
                         metrics: metrics.clone(),
-                        quiet: Arc::clone(&quiet),
+                        log_throttle: Arc::clone(&quiet),
                         joiners: Arc::clone(&joiners),
                         agents: Arc::clone(&agents),
-                        present: present.clone(),
+                        served: present.clone(),
                         stop: stop.clone(),
                     };
-                    connections.spawn(connection.run(stream, address, Taken { slot: Some(slot), handshake: stranger }));
+                    connections.spawn(connection.run(
+                        stream,
+                        address,
+                        HeldSlots { slot: Some(slot), handshake: stranger },
+                    ));
                 }
                 Err(_) => warn!(peer = %address, limit = limits.connections_max, "peer connection refused: too many"),
             },
             Err(error) => {
                 warn!(%error, "peer accept failed");
-                tokio::select! { () = stop.cancelled() => break, () = sleep(ACCEPT_PAUSE) => {} }
+                tokio::select! { () = stop.cancelled() => break, () = sleep(ACCEPT_RETRY_DELAY) => {} }
             }
         }
     }
@@ -193,8 +197,8 @@ pub async fn serve<H: PeerHandler>(
     }
 }
 
-fn cut_retired<H: PeerHandler>(handler: &H, present: &ServedConnections) {
-    let retired = present.nodes().into_iter().filter(|id| handler.known(*id) == Known::Retired);
+fn close_retired<H: PeerHandler>(handler: &H, present: &ServedConnections) {
+    let retired = present.nodes().into_iter().filter(|id| handler.id_status(*id) == NodeIdStatus::Retired);
     retired.for_each(|id| present.retire(id, Instant::now()));
 }
 
@@ -203,19 +207,19 @@ struct Connection<H> {
     transport: Transport,
     handler: Arc<H>,
     metrics: PeerMetrics,
-    quiet: Arc<Quiet>,
+    log_throttle: Arc<LogThrottle>,
     joiners: Arc<Semaphore>,
-    agents: Arc<Places<IpAddr>>,
-    present: ServedConnections,
+    agents: Arc<ClientSlots<IpAddr>>,
+    served: ServedConnections,
     stop: CancellationToken,
 }
 
 /// The slots that a connection takes.
-struct Taken {
+struct HeldSlots {
     /// Among all connections; `None`: it is of an agent, and the handler limits those.
     slot: Option<OwnedSemaphorePermit>,
     /// Among the unfinished handshakes.
-    handshake: Place<IpAddr>,
+    handshake: ClientSlot<IpAddr>,
 }
 
 /// An accepted client: a peer and its purpose, a node that wants to join, or an agent.
@@ -226,30 +230,30 @@ enum Admitted {
 }
 
 impl<H: PeerHandler> Connection<H> {
-    async fn run(self, stream: TcpStream, address: SocketAddr, mut taken: Taken) {
+    async fn run(self, stream: TcpStream, address: SocketAddr, mut taken: HeldSlots) {
         let admitted = tokio::select! {
             () = self.stop.cancelled() => return,
             admitted = timeout(HANDSHAKE_TIMEOUT, self.admit(stream, &mut taken)) => admitted,
         };
-        let Taken { slot: _slot, handshake } = taken;
+        let HeldSlots { slot: _slot, handshake } = taken;
         drop(handshake);
         let (wire, purpose, peer) = match admitted.unwrap_or(Err(ConnectionError::HandshakeTimedOut)) {
             Ok(Admitted::Peer(wire, purpose, peer)) => (wire, purpose, peer),
             Ok(Admitted::Joiner(wire, exporter, _place)) => {
                 let answered = timeout(JOIN_TIMEOUT, self.enrol(wire, exporter));
                 if let Err(failed) = answered.await.unwrap_or(Err(ConnectionError::HandshakeTimedOut)) {
-                    self.refused(address, &failed);
+                    self.record_refusal(address, &failed);
                 }
                 return;
             }
-            Ok(Admitted::Agent(connection)) => return self.handler.agent(*connection),
-            Err(failed) => return self.refused(address, &failed),
+            Ok(Admitted::Agent(connection)) => return self.handler.serve_agent(*connection),
+            Err(failed) => return self.record_refusal(address, &failed),
         };
-        let _counted = Counted::new(&self.metrics.connections);
+        let _counted = GaugeGuard::new(&self.metrics.connections);
         debug!(peer = peer.name, purpose = purpose.as_str(), "peer connected");
-        let place = self.present.enter(peer.node_id);
+        let permit = self.served.register(peer.node_id);
         let served = tokio::select! {
-            () = place.cut.cancelled() => Err(ConnectionError::Retired { node_id: peer.node_id }),
+            () = permit.close.cancelled() => Err(ConnectionError::Retired { node_id: peer.node_id }),
             served = self.serve(wire, purpose, &peer) => served,
         };
         match served {
@@ -263,48 +267,48 @@ impl<H: PeerHandler> Connection<H> {
     }
 
     /// Counts a refused connection, and logs it unless the same was logged a moment ago.
-    fn refused(&self, address: SocketAddr, failed: &ConnectionError) {
+    fn record_refusal(&self, address: SocketAddr, failed: &ConnectionError) {
         self.metrics.refused.inc();
         let why = chain(failed);
-        if self.quiet.is_news(address.ip(), &why, Instant::now()) {
+        if self.log_throttle.should_log(address.ip(), &why, Instant::now()) {
             warn!(peer = %address, error = why, "peer connection refused");
-            if failed.is_an_attempt() {
-                self.handler.turned_away(address, &why);
+            if failed.is_violation() {
+                self.handler.on_rejected(address, &why);
             }
         }
     }
 
-    async fn admit(&self, stream: TcpStream, taken: &mut Taken) -> Result<Admitted, ConnectionError> {
-        set_options(&stream, SILENCE_MAX_SERVER).map_err(ConnectionError::Options)?;
+    async fn admit(&self, stream: TcpStream, taken: &mut HeldSlots) -> Result<Admitted, ConnectionError> {
+        set_options(&stream, SERVER_TCP_TIMEOUT).map_err(ConnectionError::Options)?;
         let from = stream.peer_addr().map_err(ConnectionError::Options)?.ip();
-        let mut place = None;
+        let mut permit = None;
         let takes_joiner = || {
             if !self.handler.may_enrol(from) {
                 return Err("too many attempts to join from that address");
             }
-            place = Arc::clone(&self.joiners).try_acquire_owned().ok();
-            if place.is_some() { Ok(()) } else { Err("too many simultaneous requests to join") }
+            permit = Arc::clone(&self.joiners).try_acquire_owned().ok();
+            if permit.is_some() { Ok(()) } else { Err("too many simultaneous requests to join") }
         };
         let takes_agent = || {
-            let handshake = self.agents.enter(from).ok_or("too many simultaneous handshakes from agents")?;
-            *taken = Taken { slot: None, handshake };
+            let handshake = self.agents.try_acquire(from).ok_or("too many simultaneous handshakes from agents")?;
+            *taken = HeldSlots { slot: None, handshake };
             Ok(self.handler.agent_runtime())
         };
         let incoming = self.transport.accept(stream, takes_joiner, takes_agent).await.map_err(ConnectionError::Tls)?;
         let mut wire = match incoming {
             Incoming::Peer(wire) => wire,
             Incoming::Joiner { wire, exporter } => {
-                return Ok(Admitted::Joiner(wire, exporter, place.expect("taken before the handshake went on")));
+                return Ok(Admitted::Joiner(wire, exporter, permit.expect("taken before the handshake went on")));
             }
             Incoming::Agent(connection) => return Ok(Admitted::Agent(connection)),
         };
         let greet = |node_id| {
             let mut greeting = self.handler.greeting();
-            self.handler.disks().into_iter().for_each(|disks| disks.greet(node_id, &mut greeting));
+            self.handler.disks().into_iter().for_each(|disks| disks.fill_greeting(node_id, &mut greeting));
             greeting
         };
         let myself = (&self.handler.local(), greet);
-        let admitted = admit(&mut wire, myself, |node_id| self.handler.known(node_id)).await;
+        let admitted = server_handshake(&mut wire, myself, |node_id| self.handler.id_status(node_id)).await;
         let (purpose, peer) = admitted.map_err(ConnectionError::Handshake)?;
         if let Some(disks) = self.handler.disks() {
             disks.compare_own(&peer.name, peer.greeting.acknowledged);
@@ -327,16 +331,16 @@ impl<H: PeerHandler> Connection<H> {
         if request.kind != Kind::Enrol {
             return Err(ConnectionError::NotEnrol { found: request.kind });
         }
-        let answer = self.handler.enrol(wire.address, exporter, request.payload).await;
+        let response = self.handler.enrol(wire.address, exporter, request.payload).await;
         let mut out = Vec::new();
-        put_answer(&mut out, request.id, Ok(answer));
+        put_response(&mut out, request.id, Ok(response));
         wire.send(&out).await.map_err(ConnectionError::Send)?;
         wire.close().await.map_err(ConnectionError::Send)
     }
 
     async fn serve(&self, mut wire: Wire, purpose: Purpose, peer: &PeerIdentity) -> Result<(), ConnectionError> {
         match purpose {
-            Purpose::Append | Purpose::Vote | Purpose::Join => self.in_order(&mut wire, purpose, peer).await,
+            Purpose::Append | Purpose::Vote | Purpose::Join => self.serve_serially(&mut wire, purpose, peer).await,
             Purpose::Snapshot => {
                 let receive = snapshot::receive(&mut wire, peer, self.handler.as_ref(), &self.metrics);
                 tokio::select! {
@@ -344,12 +348,17 @@ impl<H: PeerHandler> Connection<H> {
                     received = receive => received.map_err(ConnectionError::Snapshot),
                 }
             }
-            Purpose::Forward => self.at_once(wire, peer).await,
+            Purpose::Forward => self.serve_concurrently(wire, peer).await,
         }
     }
 
     /// Serves one request at a time.
-    async fn in_order(&self, wire: &mut Wire, purpose: Purpose, peer: &PeerIdentity) -> Result<(), ConnectionError> {
+    async fn serve_serially(
+        &self,
+        wire: &mut Wire,
+        purpose: Purpose,
+        peer: &PeerIdentity,
+    ) -> Result<(), ConnectionError> {
         let mut out = Vec::new();
         loop {
             let request = tokio::select! {
@@ -357,15 +366,15 @@ impl<H: PeerHandler> Connection<H> {
                 request = wire.next() => request.map_err(ConnectionError::Receive)?,
             };
             let id = request.id;
-            let answer = self.answer(request, purpose, peer).await?;
+            let response = self.respond(request, purpose, peer).await?;
             frame::reset(&mut out);
-            put_answer(&mut out, id, answer);
+            put_response(&mut out, id, response);
             wire.send(&out).await.map_err(ConnectionError::Send)?;
         }
     }
 
     /// Answers one request. The inner `Err` is sent to the peer.
-    async fn answer(
+    async fn respond(
         &self,
         request: Frame,
         purpose: Purpose,
@@ -374,19 +383,21 @@ impl<H: PeerHandler> Connection<H> {
         let payload = request.payload;
         Ok(match (purpose, request.kind) {
             (Purpose::Append, Kind::Append) => match codec::append(&payload) {
-                Ok((request, leader)) => encoded(self.handler.append(request, leader).await, codec::put_append_answer),
+                Ok((request, leader)) => {
+                    encoded(self.handler.append(request, leader).await, codec::put_append_response)
+                }
                 Err(malformed) => Err(malformed.to_string()),
             },
             (Purpose::Vote, Kind::Vote) => match codec::vote(&payload) {
-                Ok(request) => encoded(self.handler.vote(request).await, codec::put_vote_answer),
+                Ok(request) => encoded(self.handler.vote(request).await, codec::put_vote_response),
                 Err(malformed) => Err(malformed.to_string()),
             },
             (Purpose::Vote, Kind::PreVote) => match codec::vote(&payload) {
-                Ok(request) => encoded(self.handler.pre_vote(request).await, codec::put_vote_answer),
+                Ok(request) => encoded(self.handler.pre_vote(request).await, codec::put_vote_response),
                 Err(malformed) => Err(malformed.to_string()),
             },
             (Purpose::Vote, Kind::TransferLeader) => match codec::transfer(&payload) {
-                Ok(request) => encoded(self.handler.transfer_leader(request).await, codec::put_transfer_answer),
+                Ok(request) => encoded(self.handler.transfer_leader(request).await, codec::put_transfer_response),
                 Err(malformed) => Err(malformed.to_string()),
             },
             (Purpose::Join, Kind::Join) => Ok(self.handler.join(peer.clone(), payload).await),
@@ -395,17 +406,17 @@ impl<H: PeerHandler> Connection<H> {
     }
 
     /// Serves requests concurrently, and sends each response as soon as it is ready.
-    async fn at_once(&self, wire: Wire, peer: &PeerIdentity) -> Result<(), ConnectionError> {
+    async fn serve_concurrently(&self, wire: Wire, peer: &PeerIdentity) -> Result<(), ConnectionError> {
         let (mut requests, write) = wire.split();
-        let (answers, queue) = mpsc::channel(IN_FLIGHT_MAX);
+        let (responses, queue) = mpsc::channel(IN_FLIGHT_MAX);
         let mut writer = JoinSet::new();
-        writer.spawn(write_answers(write, queue));
-        let room = Room::new();
+        writer.spawn(write_responses(write, queue));
+        let in_flight = InFlightLimit::new();
         let mut running = JoinSet::new();
         loop {
             let request = tokio::select! {
                 () = self.stop.cancelled() => break,
-                Some(written) = writer.join_next() => return written_of(written),
+                Some(written) = writer.join_next() => return writer_result(written),
                 Some(ended) = running.join_next(), if !running.is_empty() => {
                     // The client waits for a response that will never come. Closing the connection ends this wait.
                     ended.map_err(|failed| ConnectionError::Task(failed.to_string()))?;
@@ -416,44 +427,44 @@ impl<H: PeerHandler> Connection<H> {
             if request.kind != Kind::Forward {
                 return Err(ConnectionError::WrongKind { found: request.kind, purpose: Purpose::Forward });
             }
-            let place = tokio::select! {
+            let permit = tokio::select! {
                 () = self.stop.cancelled() => break,
-                place = room.place_for(&request.payload) => place,
+                permit = in_flight.acquire(&request.payload) => permit,
             };
-            let counted = Counted::new(&self.metrics.requests_in_flight);
-            let (handler, peer, answers) = (Arc::clone(&self.handler), peer.clone(), answers.clone());
+            let counted = GaugeGuard::new(&self.metrics.requests_in_flight);
+            let (handler, peer, responses) = (Arc::clone(&self.handler), peer.clone(), responses.clone());
             running.spawn(async move {
-                let answer = handler.forward(peer, request.payload).await;
+                let response = handler.forward(peer, request.payload).await;
                 // This fails if the connection is gone. Then no caller waits for the response.
-                let _ = answers.send((request.id, answer)).await;
-                drop((place, counted));
+                let _ = responses.send((request.id, response)).await;
+                drop((permit, counted));
             });
         }
         // When stopping, requests in progress are still answered; `serve` limits the time.
-        drop(answers);
+        drop(responses);
         while running.join_next().await.is_some() {}
-        writer.join_next().await.map_or(Ok(()), written_of)
+        writer.join_next().await.map_or(Ok(()), writer_result)
     }
 }
 
-fn written_of(written: Result<io::Result<()>, tokio::task::JoinError>) -> Result<(), ConnectionError> {
+fn writer_result(written: Result<io::Result<()>, tokio::task::JoinError>) -> Result<(), ConnectionError> {
     match written {
         Ok(written) => written.map_err(ConnectionError::Send),
         Err(failed) => Err(ConnectionError::Task(failed.to_string())),
     }
 }
 
-fn encoded<T>(answer: Result<T, String>, encode: impl FnOnce(&mut Writer, &T)) -> Result<Bytes, String> {
-    answer.map(|answer| {
+fn encoded<T>(response: Result<T, String>, encode: impl FnOnce(&mut Writer, &T)) -> Result<Bytes, String> {
+    response.map(|response| {
         let mut out = Writer::new();
-        encode(&mut out, &answer);
+        encode(&mut out, &response);
         Bytes::from(out.into_vec())
     })
 }
 
-fn put_answer(out: &mut Vec<u8>, id: u64, answer: Result<Bytes, String>) {
-    let put = match answer {
-        Ok(answer) => frame::put(out, Kind::Answer, id, |out| out.extend_from_slice(&answer)),
+fn put_response(out: &mut Vec<u8>, id: u64, response: Result<Bytes, String>) {
+    let put = match response {
+        Ok(response) => frame::put(out, Kind::Response, id, |out| out.extend_from_slice(&response)),
         Err(text) => frame::put(out, Kind::Failed, id, |out| out.extend_from_slice(text.as_bytes())),
     };
     if let Err(too_long) = put {
@@ -464,15 +475,15 @@ fn put_answer(out: &mut Vec<u8>, id: u64, answer: Result<Bytes, String>) {
 }
 
 /// Writes responses. Ends when all senders are dropped and everything is written.
-async fn write_answers(mut write: WriteHalf<Stream>, mut queue: mpsc::Receiver<(u64, Bytes)>) -> io::Result<()> {
+async fn write_responses(mut write: WriteHalf<Stream>, mut queue: mpsc::Receiver<(u64, Bytes)>) -> io::Result<()> {
     let mut out = Vec::new();
-    while let Some((id, answer)) = queue.recv().await {
+    while let Some((id, response)) = queue.recv().await {
         frame::reset(&mut out);
-        put_answer(&mut out, id, Ok(answer));
+        put_response(&mut out, id, Ok(response));
         while out.len() < COALESCE_BYTES
-            && let Ok((id, answer)) = queue.try_recv()
+            && let Ok((id, response)) = queue.try_recv()
         {
-            put_answer(&mut out, id, Ok(answer));
+            put_response(&mut out, id, Ok(response));
         }
         write.write_all(&out).await?;
         write.flush().await?;
@@ -481,20 +492,20 @@ async fn write_answers(mut write: WriteHalf<Stream>, mut queue: mpsc::Receiver<(
 }
 
 /// Limits the requests in progress on one forward connection.
-struct Room {
+struct InFlightLimit {
     requests: Arc<Semaphore>,
     kib: Arc<Semaphore>,
 }
 
-impl Room {
-    fn new() -> Room {
+impl InFlightLimit {
+    fn new() -> InFlightLimit {
         let kib = usize::try_from(IN_FLIGHT_KIB_MAX).expect("usize has 32 bits at least");
-        Room { requests: Arc::new(Semaphore::new(IN_FLIGHT_MAX)), kib: Arc::new(Semaphore::new(kib)) }
+        InFlightLimit { requests: Arc::new(Semaphore::new(IN_FLIGHT_MAX)), kib: Arc::new(Semaphore::new(kib)) }
     }
 
-    async fn place_for(&self, request: &Bytes) -> (OwnedSemaphorePermit, OwnedSemaphorePermit) {
+    async fn acquire(&self, request: &Bytes) -> (OwnedSemaphorePermit, OwnedSemaphorePermit) {
         let kib = u32::try_from(request.len() >> 10).unwrap_or(u32::MAX).clamp(1, IN_FLIGHT_KIB_MAX);
-        let place = Arc::clone(&self.requests).acquire_owned().await.expect("never closed");
-        (place, Arc::clone(&self.kib).acquire_many_owned(kib).await.expect("never closed"))
+        let permit = Arc::clone(&self.requests).acquire_owned().await.expect("never closed");
+        (permit, Arc::clone(&self.kib).acquire_many_owned(kib).await.expect("never closed"))
     }
 }

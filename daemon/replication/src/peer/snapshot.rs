@@ -29,11 +29,11 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tracing::{info, warn};
 
 /// A sender that is silent for this long is considered gone.
-const RECEIVE_STALL_MAX: Duration = Duration::from_secs(30);
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the receiver sends `Working` to the sender while it installs a snapshot.
 const WORKING_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the receiver still reads after a refusal. Closing the connection at once could lose the refusal.
-const LINGER: Duration = Duration::from_secs(5);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const PROGRESS_PERCENT: u64 = 10;
 
@@ -79,13 +79,13 @@ pub(super) async fn send(
     let progress = Progress::new("snapshot sending", target.label(), begin.len, &dialer.metrics.snapshot_sent_bytes);
     // The response is awaited from the start, because a receiver with a full disk reports that at once.
     let sent = tokio::select! {
-        early = answer(&mut read, None) => return early,
+        early = read_response(&mut read, None) => return early,
         sent = send_file(write, &begin, path, progress, stall_max) => sent,
     };
     match sent {
-        Ok(_open) => answer(&mut read, Some(stall_max)).await,
+        Ok(_open) => read_response(&mut read, Some(stall_max)).await,
         // If the receiver closed the connection, it may have sent the reason before.
-        Err(error @ SendError::Send(_)) => match answer(&mut read, Some(WORKING_INTERVAL)).await {
+        Err(error @ SendError::Send(_)) => match read_response(&mut read, Some(WORKING_INTERVAL)).await {
             Err(refused @ SendError::Refused(_)) => Err(refused),
             Ok(_) | Err(_) => Err(error),
         },
@@ -94,7 +94,7 @@ pub(super) async fn send(
 }
 
 /// Waits for the response; `silence_max` is the longest pause between frames. Cancel safe.
-async fn answer(read: &mut FrameReader, silence_max: Option<Duration>) -> Result<SnapshotResponse, SendError> {
+async fn read_response(read: &mut FrameReader, silence_max: Option<Duration>) -> Result<SnapshotResponse, SendError> {
     loop {
         let frame = match silence_max {
             None => read.next().await,
@@ -103,7 +103,7 @@ async fn answer(read: &mut FrameReader, silence_max: Option<Duration>) -> Result
         let frame = frame.map_err(SendError::Receive)?;
         match frame.kind {
             Kind::Working => {}
-            Kind::Answer => return codec::snapshot_answer(&frame.payload).map_err(SendError::Malformed),
+            Kind::Response => return codec::snapshot_response(&frame.payload).map_err(SendError::Malformed),
             Kind::Failed => return Err(SendError::Refused(String::from_utf8_lossy(&frame.payload).into_owned())),
             other => return Err(SendError::Unexpected(format!("{other:?}"))),
         }
@@ -133,7 +133,7 @@ async fn send_file(
         send_frame(&mut write, &out, stall_max).await?;
         left -= to_u64(chunk.len());
         source.chunk = chunk;
-        progress.at(begin.len - left);
+        progress.update(begin.len - left);
     }
     out.clear();
     put(&mut out, Kind::SnapshotEnd, |_| {});
@@ -197,8 +197,8 @@ struct Progress {
     what: &'static str,
     peer: String,
     total: u64,
-    told_at: Instant,
-    told_percent: u64,
+    logged_at: Instant,
+    logged_percent: u64,
     done: u64,
     counter: Counter,
 }
@@ -206,16 +206,16 @@ struct Progress {
 impl Progress {
     fn new(what: &'static str, peer: String, total: u64, counter: &Counter) -> Progress {
         info!(peer, sent_bytes = 0, total_bytes = total, "{what}");
-        Progress { what, peer, total, told_at: Instant::now(), told_percent: 0, done: 0, counter: counter.clone() }
+        Progress { what, peer, total, logged_at: Instant::now(), logged_percent: 0, done: 0, counter: counter.clone() }
     }
 
-    fn at(&mut self, done: u64) {
+    fn update(&mut self, done: u64) {
         self.counter.inc_by(done - self.done);
         self.done = done;
         let percent = done.saturating_mul(100).checked_div(self.total).unwrap_or(100);
-        let due = percent >= self.told_percent + PROGRESS_PERCENT || self.told_at.elapsed() >= PROGRESS_INTERVAL;
+        let due = percent >= self.logged_percent + PROGRESS_PERCENT || self.logged_at.elapsed() >= PROGRESS_INTERVAL;
         if due {
-            (self.told_percent, self.told_at) = (percent - percent % PROGRESS_PERCENT, Instant::now());
+            (self.logged_percent, self.logged_at) = (percent - percent % PROGRESS_PERCENT, Instant::now());
             info!(peer = self.peer, sent_bytes = done, total_bytes = self.total, percent, "{}", self.what);
         }
     }
@@ -226,7 +226,7 @@ impl Progress {
 pub(super) enum ReceiveError {
     #[error("receive a snapshot")]
     Receive(#[source] FrameError),
-    #[error("nothing received for {} s", RECEIVE_STALL_MAX.as_secs())]
+    #[error("nothing received for {} s", RECEIVE_TIMEOUT.as_secs())]
     Stalled,
     #[error("a transfer begins with SnapshotBegin, not {0}")]
     NotBegun(String),
@@ -272,9 +272,9 @@ pub(super) async fn receive<H: PeerHandler>(
         };
         let mut out = Vec::new();
         match receive_one(wire, first, peer, handler, metrics).await {
-            Ok(answer) => {
-                put(&mut out, Kind::Answer, |out| {
-                    frame::with_writer(out, |out| codec::put_snapshot_answer(out, &answer));
+            Ok(response) => {
+                put(&mut out, Kind::Response, |out| {
+                    frame::with_writer(out, |out| codec::put_snapshot_response(out, &response));
                 });
                 wire.send(&out).await.map_err(ReceiveError::Send)?;
             }
@@ -291,7 +291,7 @@ pub(super) async fn receive<H: PeerHandler>(
 /// Reads the data that is still on its way, so that a TCP reset does not destroy the refusal.
 async fn linger(wire: &mut Wire) {
     let drain = async { while wire.next().await.is_ok() {} };
-    if timeout(LINGER, drain).await.is_err() {
+    if timeout(LINGER_TIMEOUT, drain).await.is_err() {
         warn!(peer = %wire.address, "the sender of a snapshot continues after a refusal; closing the connection");
     }
 }
@@ -318,9 +318,9 @@ async fn receive_one<H: PeerHandler>(
     // From here on, the handler may have passed the file on. It is deleted only if the handler returns an error, not if the sender
     // disconnects or this future is dropped.
     match install(wire, handler.snapshot(begin.vote, begin.meta, file)).await {
-        Ok(answer) => Ok(answer),
+        Ok(response) => Ok(response),
         Err(text) => {
-            drop(Partial { path: Some(path) });
+            drop(PartialFile { path: Some(path) });
             Err(ReceiveError::Install(text))
         }
     }
@@ -333,7 +333,7 @@ async fn receive_file(
     mut progress: Progress,
 ) -> Result<(), ReceiveError> {
     loop {
-        let frame = timeout(RECEIVE_STALL_MAX, wire.next()).await.map_err(|_| ReceiveError::Stalled)?;
+        let frame = timeout(RECEIVE_TIMEOUT, wire.next()).await.map_err(|_| ReceiveError::Stalled)?;
         let frame = frame.map_err(ReceiveError::Receive)?;
         match frame.kind {
             Kind::SnapshotData => {
@@ -342,7 +342,7 @@ async fn receive_file(
                     return Err(ReceiveError::WrongLength { found, expected: begin.len });
                 }
                 sink.write(frame.payload).await?;
-                progress.at(sink.len);
+                progress.update(sink.len);
             }
             Kind::SnapshotEnd => return Ok(()),
             other => return Err(ReceiveError::Unexpected(format!("{other:?}"))),
@@ -371,11 +371,11 @@ async fn install<T>(wire: &mut Wire, work: impl Future<Output = T>) -> T {
 }
 
 /// A file that is deleted when this is dropped, unless it is kept.
-struct Partial {
+struct PartialFile {
     path: Option<PathBuf>,
 }
 
-impl Partial {
+impl PartialFile {
     fn path(&self) -> PathBuf {
         self.path.clone().expect("only keep() and drop() take it")
     }
@@ -386,7 +386,7 @@ impl Partial {
     }
 }
 
-impl Drop for Partial {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         let Some(path) = self.path.take() else { return };
         match std::fs::remove_file(&path) {
@@ -399,15 +399,15 @@ impl Drop for Partial {
 
 /// A file that is written outside of the async threads, with the digest of its content.
 struct Sink {
-    partial: Partial,
+    partial: PartialFile,
     len: u64,
     open: Option<(File, Sha256)>,
 }
 
 impl Sink {
     async fn create(dir: &Path, peer: &PeerIdentity) -> Result<Sink, ReceiveError> {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        static NEXT_FILE_ID: AtomicU64 = AtomicU64::new(0);
+        let number = NEXT_FILE_ID.fetch_add(1, Ordering::Relaxed);
         let path = dir.join(format!("received-{}-{}-{number}.tmp", peer.node_id, std::process::id()));
         let created = {
             let path = path.clone();
@@ -415,7 +415,7 @@ impl Sink {
         };
         match created.map_err(ReceiveError::Writer)? {
             Ok(file) => {
-                let partial = Partial { path: Some(path) };
+                let partial = PartialFile { path: Some(path) };
                 Ok(Sink { partial, len: 0, open: Some((file, Sha256::new())) })
             }
             Err(source) => Err(ReceiveError::Create { path, source }),
@@ -436,7 +436,7 @@ impl Sink {
     }
 
     /// Checks the length and the digest, and syncs the file.
-    async fn finish(self, begin: &SnapshotBegin) -> Result<Partial, ReceiveError> {
+    async fn finish(self, begin: &SnapshotBegin) -> Result<PartialFile, ReceiveError> {
         let Sink { partial, len, open } = self;
         if len != begin.len {
             return Err(ReceiveError::WrongLength { found: len, expected: begin.len });

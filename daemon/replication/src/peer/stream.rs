@@ -2,7 +2,7 @@
 
 use super::frame::{Frame, FrameBuffer, FrameError};
 use super::protocol::HANDSHAKE_BYTES_MAX;
-use crate::tls::{self, Accepted, Certified, Tls};
+use crate::tls::{self, Accepted, CertIdentity, Tls};
 use rustix::net::sockopt;
 use rustls::{CommonState, ProtocolVersion};
 use std::io;
@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio_rustls::TlsStream;
 
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
+const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(5);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_PROBES: u32 = 3;
 
@@ -162,14 +162,14 @@ fn speaks_no_tls(error: &io::Error) -> bool {
 /// Returns whether the client begins with TLS. Three bytes decide: a TLS record begins with 22, 3 and 1 to 4. The first
 /// unencrypted frame is shorter than 64 KiB, so its third byte is 0.
 async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
-    const LOOK: Duration = Duration::from_millis(2);
+    const PEEK_INTERVAL: Duration = Duration::from_millis(2);
     let mut first = [0; 3];
     loop {
         match stream.peek(&mut first).await? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),
             3 => return Ok(first[0] == 22 && first[1] == 3 && first[2] != 0),
             // `peek` does not wait for more bytes. The time limit of the handshake bounds a client that sends byte by byte.
-            _ => tokio::time::sleep(LOOK).await,
+            _ => tokio::time::sleep(PEEK_INTERVAL).await,
         }
     }
 }
@@ -191,7 +191,7 @@ pub(super) async fn connect_to_join(
 pub(super) fn set_options(stream: &TcpStream, silence_max: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE_TIME)?;
     sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
     sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)?;
     let silence_ms = u32::try_from(silence_max.as_millis()).map_err(io::Error::other)?;
@@ -207,11 +207,11 @@ pub(super) struct Wire {
     pub(super) address: SocketAddr,
     pub(super) encryption: Encryption,
     /// Identity in the peer's certificate; `None` for unencrypted connections and for clients that want to join.
-    pub(super) certified: Option<Certified>,
+    pub(super) certified: Option<CertIdentity>,
 }
 
 impl Wire {
-    fn new(stream: Stream, address: SocketAddr, encryption: Encryption, certified: Option<Certified>) -> Wire {
+    fn new(stream: Stream, address: SocketAddr, encryption: Encryption, certified: Option<CertIdentity>) -> Wire {
         Wire { stream, frames: FrameBuffer::new(HANDSHAKE_BYTES_MAX), address, encryption, certified }
     }
 
@@ -220,7 +220,7 @@ impl Wire {
     }
 
     pub(super) fn allow_frames_of(&mut self, bytes_max: usize) {
-        self.frames.allow(bytes_max);
+        self.frames.set_max(bytes_max);
     }
 
     /// Returns the next frame. Cancel safe.

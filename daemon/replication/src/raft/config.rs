@@ -16,7 +16,7 @@ pub struct RaftConfig {
     /// This is also the duration of the leader's lease.
     pub election_max: Duration,
     /// The time for which a request waits while there is no leader.
-    pub hold: Duration,
+    pub leader_wait: Duration,
     /// The time after which the outcome of a write is reported as unknown.
     pub propose_timeout: Duration,
     pub inflight_bytes_max: usize,
@@ -30,7 +30,7 @@ pub struct RaftConfig {
     /// The limit in bytes, or the size of the state if that is more. A snapshot is also built after this many bytes of log.
     pub keep_bytes: u64,
     /// The addresses of members in the configuration, by name. They are tried when a member is not at its address in the membership.
-    pub hints: HashMap<String, String>,
+    pub address_hints: HashMap<String, String>,
 }
 
 /// Timing of elections: `heartbeat * 2 <= election_min <= election_max`.
@@ -61,7 +61,7 @@ impl Timing {
 pub(super) struct Settings {
     /// The time for which a leader may answer after an acknowledgement.
     pub(super) lease: Duration,
-    pub(super) hold: Duration,
+    pub(super) leader_wait: Duration,
     pub(super) propose_timeout: Duration,
     pub(super) command_bytes_max: usize,
     pub(super) snapshot_entries: u64,
@@ -93,7 +93,7 @@ impl Settings {
     pub(super) fn of(config: &RaftConfig) -> Settings {
         Settings {
             lease: config.election_max,
-            hold: config.hold,
+            leader_wait: config.leader_wait,
             propose_timeout: config.propose_timeout,
             command_bytes_max: config.command_bytes_max,
             snapshot_entries: config.snapshot_entries,
@@ -105,7 +105,7 @@ impl Settings {
 
 impl RaftConfig {
     /// Returns the configuration for openraft.
-    pub fn core(&self, cluster: &str) -> Result<Arc<Config>, StartError> {
+    pub fn to_openraft(&self, cluster: &str) -> Result<Arc<Config>, StartError> {
         let core = Config {
             cluster_name: cluster.to_owned(),
             heartbeat_interval: millis(self.heartbeat),

@@ -23,14 +23,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval at which the leader sends the members its knowledge of their disks.
-const REPORT: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for the response of a member.
-const ANSWER: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A leader whose messages conflict for more leases than this relies on entries that this node lacks.
 const CONFLICT_LEASES: u32 = 4;
 
 /// The leader's knowledge of the disk of each member.
-pub(super) type Seen = Vec<(u64, DiskState)>;
+pub(super) type SeenDisks = Vec<(u64, DiskState)>;
 
 /// Monitors the disks of the members, including this one. Cheap to clone.
 #[derive(Clone)]
@@ -55,40 +55,40 @@ impl DiskMonitor {
         });
         // In the first handshake, this node already has to know whether the cluster can do without the other node.
         if let Ok((_, stored)) = self.replica.state().view().and_then(|view| position_of(&view)) {
-            self.know_two_voters(stored.membership());
+            self.mark_indispensable(stored.membership());
         }
         let (fence, report) = (self.clone(), self.clone());
-        self.replica.tasks.spawn(async move { fence.stand_aside_when_put_back().await });
+        self.replica.tasks.spawn(async move { fence.withdraw_on_rollback().await });
         self.replica.tasks.spawn(async move { report.report_disks().await });
     }
 
     /// Waits until this node detects that its disk was restored to an older state. Returns how it was detected.
-    pub(super) async fn until_put_back(&self) -> String {
-        self.replica.pool.disks().until_own_put_back().await
+    pub(super) async fn until_rollback(&self) -> String {
+        self.replica.pool.disks().until_own_rollback().await
     }
 
-    async fn stand_aside_when_put_back(self) {
+    async fn withdraw_on_rollback(self) {
         let how = tokio::select! {
             () = self.replica.tasks.stop.cancelled() => return,
-            how = self.until_put_back() => how,
+            how = self.until_rollback() => how,
         };
         let message_id = events::DISK_PUT_BACK;
         tracing::error!(message_id, reason = %how, "the disk of this node was reset to an older state: it has to join \
                                                     the cluster again");
         self.replica.metrics.raft.fenced.set(1);
-        self.replica.campaign_as_due();
+        self.replica.update_campaigning();
         // Clients that wait for a change are woken, so that they receive the error.
         self.replica.watches().wake_all();
     }
 
     /// Records the response of this node to a message of the leader. A leader whose messages conflict again and again relies on entries
     /// that this node acknowledged and no longer has. This also works with a leader of an earlier release, which sends nothing about disks.
-    pub(super) fn note_answer(&self, answer: &AppendEntriesResponse, has_entries: bool) {
-        let Some(is_conflict) = lacks_entries(answer, has_entries) else { return };
-        let Some(since) = self.replica.leadership.conflicts(is_conflict) else { return };
+    pub(super) fn record_response(&self, response: &AppendEntriesResponse, has_entries: bool) {
+        let Some(is_conflict) = lacks_entries(response, has_entries) else { return };
+        let Some(since) = self.replica.leadership.record_conflict(is_conflict) else { return };
         if since >= self.replica.settings.lease * CONFLICT_LEASES && self.others_are_a_majority() {
             let how = format!("its leader has counted on entries that it lacks for {} ms", since.as_millis());
-            self.replica.pool.disks().own_is_put_back(how);
+            self.replica.pool.disks().record_own_rollback(how);
         }
     }
 
@@ -102,42 +102,42 @@ impl DiskMonitor {
     }
 
     /// Marks both voters of a cluster of two as indispensable. A membership without voters was not read yet, and is ignored.
-    fn know_two_voters(&self, membership: &Membership) {
+    fn mark_indispensable(&self, membership: &Membership) {
         if membership.voter_ids().next().is_some() {
             self.replica.pool.disks().set_indispensable(two_voters(membership));
         }
     }
 
     async fn report_disks(self) {
-        let mut tick = tokio::time::interval(REPORT);
+        let mut tick = tokio::time::interval(REPORT_INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut told = Seen::new();
+        let mut reported = SeenDisks::new();
         loop {
             tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => return,
                 _ = tick.tick() => {}
             }
             let now = self.replica.raft.metrics().borrow_watched().clone();
-            self.know_two_voters(now.membership_config.membership());
+            self.mark_indispensable(now.membership_config.membership());
             let leads = now.state == ServerState::Leader;
-            self.mend_disks(leads).await;
+            self.repair_rolled_back(leads).await;
             if !leads {
-                told.clear();
+                reported.clear();
                 continue;
             }
             let seen = self.seen_disks(&now);
-            if seen != told {
-                self.tell_all(&seen).await;
-                told = seen;
+            if seen != reported {
+                self.broadcast(&seen).await;
+                reported = seen;
             }
         }
     }
 
     /// Handles members that have lost entries. In a cluster of two voters, the member receives the missing entries. Any other member is
     /// fenced.
-    async fn mend_disks(&self, leads: bool) {
+    async fn repair_rolled_back(&self, leads: bool) {
         let disks = self.replica.pool.disks();
-        for id in disks.put_back() {
+        for id in disks.rolled_back() {
             if !disks.is_indispensable(id) {
                 if leads && self.replica.participation.set_fenced(id, true) {
                     tracing::warn!(
@@ -152,12 +152,12 @@ impl DiskMonitor {
             if leads && !matches!(self.replica.raft.trigger().allow_next_revert(&id, true).await, Ok(Ok(()))) {
                 continue;
             }
-            disks.accept_as_it_is(id);
+            disks.accept_rollback(id);
         }
     }
 
     /// Returns what the members acknowledged and what is on the leader's own disk.
-    fn seen_disks(&self, now: &RaftMetrics<TypeConfig>) -> Seen {
+    fn seen_disks(&self, now: &RaftMetrics<TypeConfig>) -> SeenDisks {
         let mut seen = self.replica.pool.disks().all_seen();
         let vote = Some(LeaderId { term: now.current_term, node_id: now.id });
         let last: Option<LogId> = now.replication.as_ref().and_then(|members| members.get(&now.id)).copied().flatten();
@@ -165,21 +165,23 @@ impl DiskMonitor {
         seen
     }
 
-    async fn tell_all(&self, seen: &Seen) {
+    async fn broadcast(&self, seen: &SeenDisks) {
         let request = Request::Disks { seen: seen.clone() };
         // An earlier release does not support this request. It then only lacks this knowledge of the disks.
         let request = &request;
         let others = self.replica.others().into_iter();
-        join_all(others.map(|peer| async move { drop(self.replica.ask::<Fenced>(&peer, request, ANSWER).await) }))
-            .await;
+        join_all(
+            others.map(|peer| async move { drop(self.replica.call::<Fenced>(&peer, request, RESPONSE_TIMEOUT).await) }),
+        )
+        .await;
     }
 
     /// Stores the leader's knowledge of the disks. Returns whether this node is fenced.
-    pub(super) fn hear_of_disks(&self, seen: &Seen) -> bool {
+    pub(super) fn handle_report(&self, seen: &SeenDisks) -> bool {
         let myself = self.replica.identity.node_id;
         // Each handshake already contains what the other side knows of this node, except in a cluster of two.
         let others = seen.iter().filter(|(id, _)| *id != myself);
-        others.for_each(|(id, state)| self.replica.pool.disks().saw(*id, *state));
+        others.for_each(|(id, state)| self.replica.pool.disks().record(*id, *state));
         self.replica.is_fenced()
     }
 }
@@ -197,8 +199,8 @@ fn two_voters(membership: &Membership) -> BTreeSet<u64> {
 /// Each new leader searches for the last entry that it shares with this node. It does so with entries, and some of these messages conflict,
 /// in particular on a node that has just joined and has no log yet. A message without entries names the last entry that this node has
 /// acknowledged to the leader, and only this entry must not be missing.
-fn lacks_entries(answer: &AppendEntriesResponse, has_entries: bool) -> Option<bool> {
-    match answer {
+fn lacks_entries(response: &AppendEntriesResponse, has_entries: bool) -> Option<bool> {
+    match response {
         AppendEntriesResponse::Conflict if has_entries => None,
         AppendEntriesResponse::Conflict => Some(true),
         AppendEntriesResponse::Success
@@ -220,8 +222,8 @@ mod tests {
             ("entries that fit", AppendEntriesResponse::Success, true, Some(false)),
             ("some entries that fit", AppendEntriesResponse::PartialSuccess(None), true, Some(false)),
         ];
-        for (what, answer, has_entries, expected) in table {
-            assert_eq!(lacks_entries(&answer, has_entries), expected, "{what}");
+        for (what, response, has_entries, expected) in table {
+            assert_eq!(lacks_entries(&response, has_entries), expected, "{what}");
         }
     }
 }

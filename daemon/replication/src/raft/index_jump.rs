@@ -13,7 +13,7 @@ use super::consistency::Consistency;
 use super::membership::{Membership, TransferError};
 use super::proposer::Proposer;
 use super::reads::{ReadError, ReadGate};
-use super::replica::{PAUSE, Replica, Role};
+use super::replica::{RETRY_BACKOFF_MIN, Replica, Role};
 use super::{Consensus, Inner};
 use crate::raft_types::{CommittedLeaderId, LeaderId, LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::storage::{SnapshotFile, position_of};
@@ -32,13 +32,13 @@ use tokio::time::{Instant, timeout};
 /// The leader of the snapshot's term, as recorded in the log. No node has this id.
 const NO_NODE: u64 = 0;
 /// Time limit of one step that waits for other nodes or for the disk.
-const STEP: Duration = Duration::from_secs(10);
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit of the whole operation, including the elections and membership changes that interrupt it.
-const PATIENCE: Duration = Duration::from_secs(30);
+const JUMP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The reason why the log does not continue at the higher index. Nothing is lost.
 #[derive(Debug, thiserror::Error)]
-pub enum LeapError {
+pub enum IndexJumpError {
     #[error(transparent)]
     Read(#[from] ReadError),
     #[error("read the state")]
@@ -57,26 +57,26 @@ pub enum LeapError {
     Stopping,
 }
 
-fn timed_out(what: &'static str, waited: Duration) -> LeapError {
-    LeapError::TimedOut { what, waited_ms: millis(waited) }
+fn timed_out(what: &'static str, waited: Duration) -> IndexJumpError {
+    IndexJumpError::TimedOut { what, waited_ms: millis(waited) }
 }
 
 /// Ensures that the log is beyond `least`. If it is not, it continues after `to`.
-pub async fn continue_beyond(consensus: &Consensus, least: Index, to: Index) -> Result<(), LeapError> {
+pub async fn continue_beyond(consensus: &Consensus, least: Index, to: Index) -> Result<(), IndexJumpError> {
     let Inner { replica, proposer, reads, membership, .. } = &*consensus.inner;
-    Leap { replica, proposer, reads, membership }.beyond(least, to).await
+    IndexJump { replica, proposer, reads, membership }.ensure_beyond(least, to).await
 }
 
 /// The parts of consensus that take part when the log continues at a higher index.
-struct Leap<'c> {
+struct IndexJump<'c> {
     replica: &'c Replica,
     proposer: &'c Proposer,
     reads: &'c ReadGate,
     membership: &'c Membership,
 }
 
-impl Leap<'_> {
-    async fn beyond(&self, least: Index, to: Index) -> Result<(), LeapError> {
+impl IndexJump<'_> {
+    async fn ensure_beyond(&self, least: Index, to: Index) -> Result<(), IndexJumpError> {
         let started = Instant::now();
         loop {
             let permit = self.reads.permit(Consistency::Leader).await?;
@@ -84,23 +84,23 @@ impl Leap<'_> {
                 return Ok(());
             }
             if self.replica.leads() {
-                self.leap(to.max(least)).await?;
+                self.jump(to.max(least)).await?;
             } else {
                 self.take_the_lead().await?;
             }
-            if started.elapsed() > PATIENCE {
+            if started.elapsed() > JUMP_TIMEOUT {
                 return Err(timed_out("the leader or the members changed repeatedly", started.elapsed()));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF_MIN).await;
         }
     }
 
     /// Moves leadership to this node, also from a leader with an earlier version, which does not support the next steps.
-    async fn take_the_lead(&self) -> Result<(), LeapError> {
+    async fn take_the_lead(&self) -> Result<(), IndexJumpError> {
         match self.membership.transfer_leadership(Some(&self.replica.identity.node_id.to_string())).await {
-            Err(TransferError::Learner { .. }) => Err(LeapError::Learner),
+            Err(TransferError::Learner { .. }) => Err(IndexJumpError::Learner),
             Err(error @ (TransferError::NoSuchMember { .. } | TransferError::Alone | TransferError::Full { .. })) => {
-                Err(LeapError::Transfer(error))
+                Err(IndexJumpError::Transfer(error))
             }
             // The caller checks again which node leads.
             Ok(_)
@@ -115,34 +115,37 @@ impl Leap<'_> {
     }
 
     /// Continues the log as the leader. A return without an error does not mean success, so the caller checks the log.
-    async fn leap(&self, to: Index) -> Result<(), LeapError> {
-        let Some(_turn) = self.membership.change_turn().await else { return Err(LeapError::Stopping) };
-        let Some(seen) = self.membership.seen()?.filter(|seen| seen.settled && !seen.joint) else { return Ok(()) };
+    async fn jump(&self, to: Index) -> Result<(), IndexJumpError> {
+        let Some(_turn) = self.membership.change_permit().await else { return Err(IndexJumpError::Stopping) };
+        let Some(seen) = self.membership.leader_view()?.filter(|seen| seen.is_committed && !seen.joint) else {
+            return Ok(());
+        };
         let voters: BTreeSet<u64> = seen.members.iter().filter(|member| member.voter).map(|m| m.peer.id).collect();
         let alone = BTreeSet::from([self.replica.identity.node_id]);
         tracing::info!(to = to.get(), ?voters, "the log continues at a higher index");
         if voters == alone {
-            return self.leap_alone(to).await;
+            return self.jump_as_only_voter(to).await;
         }
-        self.have_vote(&alone).await?;
-        let leapt = self.leap_alone(to).await;
+        self.set_voters(&alone).await?;
+        let leapt = self.jump_as_only_voter(to).await;
         // The votes are returned whether or not the log was continued.
-        if let Err(error) = self.return_votes(&voters).await {
+        if let Err(error) = self.restore_voters(&voters).await {
             tracing::warn!(error = %chain(&error), "the votes were not returned; autopilot returns them");
         }
         leapt
     }
 
     /// Makes these members the only voters. All others stay members.
-    async fn have_vote(&self, voters: &BTreeSet<u64>) -> Result<(), LeapError> {
+    async fn set_voters(&self, voters: &BTreeSet<u64>) -> Result<(), IndexJumpError> {
         let change = self.replica.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters.clone()), true);
-        let changed =
-            timeout(STEP, change).await.map_err(|_| timed_out("the change of voters was not committed", STEP))?;
-        changed.map(drop).map_err(|error| LeapError::Votes(Box::new(error)))
+        let changed = timeout(STEP_TIMEOUT, change)
+            .await
+            .map_err(|_| timed_out("the change of voters was not committed", STEP_TIMEOUT))?;
+        changed.map(drop).map_err(|error| IndexJumpError::Votes(Box::new(error)))
     }
 
     /// Returns the votes when a majority has the snapshot. A voter that is away also gets its vote back, and receives the snapshot later.
-    async fn return_votes(&self, voters: &BTreeSet<u64>) -> Result<(), LeapError> {
+    async fn restore_voters(&self, voters: &BTreeSet<u64>) -> Result<(), IndexJumpError> {
         let (started, metrics) = (Instant::now(), self.replica.raft.metrics());
         loop {
             let now = metrics.borrow_watched().clone();
@@ -151,58 +154,58 @@ impl Leap<'_> {
             let has =
                 |id: &&u64| **id == now.id || ends.get(*id).copied().flatten().is_some_and(|end| end.index >= from);
             let (with, waited) = (voters.iter().filter(has).count(), started.elapsed());
-            if with == voters.len() || (with > voters.len() / 2 && waited > STEP / 4) {
-                return self.have_vote(voters).await;
+            if with == voters.len() || (with > voters.len() / 2 && waited > STEP_TIMEOUT / 4) {
+                return self.set_voters(voters).await;
             }
-            if waited > STEP {
+            if waited > STEP_TIMEOUT {
                 return Err(timed_out("too few members received the snapshot", waited));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF_MIN).await;
         }
     }
 
     /// Continues the log as the only voter. Writes wait meanwhile, as they do during an election.
-    async fn leap_alone(&self, to: Index) -> Result<(), LeapError> {
-        let closing = timeout(STEP, self.proposer.close());
-        let _closed = closing.await.map_err(|_| timed_out("pending writes did not complete", STEP))?;
-        let (view, last_membership) = self.settled().await?;
+    async fn jump_as_only_voter(&self, to: Index) -> Result<(), IndexJumpError> {
+        let closing = timeout(STEP_TIMEOUT, self.proposer.pause_writes());
+        let _closed = closing.await.map_err(|_| timed_out("pending writes did not complete", STEP_TIMEOUT))?;
+        let (view, last_membership) = self.fully_applied_view().await?;
         let continues = position_of(&view)?.0;
         // The snapshot has a term of its own, so that terms and indexes increase together.
         let term = self.replica.raft.metrics().borrow_watched().current_term + 1;
         let last = LogId::new(CommittedLeaderId { term, node_id: NO_NODE }, to.get());
         let meta = SnapshotMeta { last_log_id: Some(last), last_membership };
         let (state, of_snapshot) = (self.replica.state().clone(), meta.clone());
-        let written = tokio::task::spawn_blocking(move || state.snapshots().write_aside(&of_snapshot, &view)).await;
+        let written = tokio::task::spawn_blocking(move || state.snapshots().write_for_jump(&of_snapshot, &view)).await;
         let written = written.map_err(io::Error::other).and_then(|written| written.map_err(io::Error::other));
-        let snapshot = SnapshotFile { continues, ..written.map_err(LeapError::Snapshot)?.file };
+        let snapshot = SnapshotFile { continues, ..written.map_err(IndexJumpError::Snapshot)?.file };
         let vote = Vote { leader_id: LeaderId { term, node_id: NO_NODE }, committed: true };
         let installed = self.replica.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
-        installed.map_err(|_| LeapError::Stopping)?;
-        self.replica.raft.trigger().elect(false).await.map_err(|_| LeapError::Stopping)?;
+        installed.map_err(|_| IndexJumpError::Stopping)?;
+        self.replica.raft.trigger().elect(false).await.map_err(|_| IndexJumpError::Stopping)?;
         let started = Instant::now();
         while self.replica.role() != Role::Leader || !self.replica.contact().is_leader {
-            if started.elapsed() > STEP {
-                return Err(timed_out("this node did not become the leader again", STEP));
+            if started.elapsed() > STEP_TIMEOUT {
+                return Err(timed_out("this node did not become the leader again", STEP_TIMEOUT));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF_MIN).await;
         }
         Ok(())
     }
 
     /// Returns the state once it includes every entry of the log.
-    async fn settled(&self) -> Result<(View, crate::raft_types::StoredMembership), LeapError> {
+    async fn fully_applied_view(&self) -> Result<(View, crate::raft_types::StoredMembership), IndexJumpError> {
         let (started, mut log) = (Instant::now(), self.replica.storage.log.clone());
         loop {
-            let end = log.get_log_state().await.map_err(|_| LeapError::Stopping)?.last_log_id;
+            let end = log.get_log_state().await.map_err(|_| IndexJumpError::Stopping)?.last_log_id;
             let view = self.replica.state().view()?;
             let (applied, membership) = position_of(&view)?;
             if applied == end && membership.voter_ids().eq([self.replica.identity.node_id]) {
                 return Ok((view, membership));
             }
-            if started.elapsed() > STEP {
-                return Err(timed_out("the log was not applied", STEP));
+            if started.elapsed() > STEP_TIMEOUT {
+                return Err(timed_out("the log was not applied", STEP_TIMEOUT));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF_MIN).await;
         }
     }
 }

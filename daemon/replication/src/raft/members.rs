@@ -1,6 +1,6 @@
 //! Requests between members that are not about consensus. This module transports them, and a `MemberService` interprets them.
 
-use super::messages::{MemberAnswer, Refusal, Request};
+use super::messages::{Refusal, Request, ServiceResponse};
 use super::replica::{CallFailed, Peer, Replica};
 use crate::peer::CallError;
 use bytes::Bytes;
@@ -13,17 +13,17 @@ pub struct RequestingMember {
     pub node_id: u64,
     pub name: String,
     /// Whether its certificate contains this node id. Otherwise the id is only a claim.
-    pub vouched: bool,
+    pub is_id_certified: bool,
 }
 
 /// Answers requests of members that are not about consensus.
 pub trait MemberService: Send + Sync {
-    fn answer(&self, from: RequestingMember, request: Bytes) -> impl Future<Output = Bytes> + Send;
+    fn respond(&self, from: RequestingMember, request: Bytes) -> impl Future<Output = Bytes> + Send;
 }
 
 /// The reason why a member did not answer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum AskError {
+pub enum MemberCallError {
     #[error("ask {name}: {why}")]
     Call { name: String, why: String },
     #[error("{name} does not support the request: {why}; it may run an older version")]
@@ -31,22 +31,22 @@ pub enum AskError {
 }
 
 /// Sends a request to another member. Returns the response of its [`MemberService`].
-pub(super) async fn ask_member(
+pub(super) async fn call_member(
     replica: &Replica,
     peer: &Peer,
     request: &[u8],
     limit: Duration,
-) -> Result<Bytes, AskError> {
+) -> Result<Bytes, MemberCallError> {
     let name = peer.info.name.clone();
-    match replica.ask(peer, &Request::Member { request }, limit).await {
-        Ok(MemberAnswer(answer)) => Ok(answer),
-        Err(CallFailed::Call(error)) => Err(AskError::Call { name, why: why_not_called(&error) }),
-        Err(CallFailed::Refused(Refusal::Unreadable(why))) => Err(AskError::Unreadable { name, why }),
-        Err(error) => Err(AskError::Unreadable { name, why: error.to_string() }),
+    match replica.call(peer, &Request::Member { request }, limit).await {
+        Ok(ServiceResponse(response)) => Ok(response),
+        Err(CallFailed::Call(error)) => Err(MemberCallError::Call { name, why: failure_cause(&error) }),
+        Err(CallFailed::Refused(Refusal::Unreadable(why))) => Err(MemberCallError::Unreadable { name, why }),
+        Err(error) => Err(MemberCallError::Unreadable { name, why: error.to_string() }),
     }
 }
 
 /// Returns the cause, which is more useful than the error itself: that one only says that a request was not sent.
-pub(super) fn why_not_called(error: &CallError) -> String {
+pub(super) fn failure_cause(error: &CallError) -> String {
     error.source().map_or_else(|| error.to_string(), ToString::to_string)
 }

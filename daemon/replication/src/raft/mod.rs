@@ -5,11 +5,11 @@
 //! answers the other members. [`Consensus`] owns all of them.
 
 mod announcer;
+mod batch_window;
 mod comparison;
 mod config;
 mod consistency;
 mod disks;
-mod gathering;
 mod index_jump;
 mod members;
 mod membership;
@@ -33,34 +33,34 @@ pub use announcer::{Announcer, DuplicateProcess};
 pub use comparison::{CompareError, StateComparison};
 pub use config::{RaftConfig, StartError, Timing};
 pub use consistency::Consistency;
-pub use index_jump::{LeapError, continue_beyond};
-pub use members::{AskError, MemberService, RequestingMember};
+pub use index_jump::{IndexJumpError, continue_beyond};
+pub use members::{MemberCallError, MemberService, RequestingMember};
 pub use membership::{
-    AdmitError, AutopilotConfig, Change, ChangeError, LeaderFault, MemberDisks, MemberFault, MemberSeen, Membership,
-    Position, RecordError, Seen, StoredAutopilotConfig, TransferError,
+    AdmitError, AutopilotConfig, Change, ChangeError, LeaderFault, LeaderView, MemberDisks, MemberFault, Membership,
+    ObservedMember, Position, RecordError, StoredAutopilotConfig, TransferError,
 };
 pub use messages::{
-    Committed, Compared, Comparison, DiskSpeed, Done, EntryRefusal, Examined, FenceStatus, MembershipDone,
-    MembershipError, MembershipOp, MembershipRequest, NotCommitted, Progress, Standing,
+    Committed, Comparison, Completion, DiskSpeed, EntryRefusal, FenceStatus, MemberDigest, MemberReport,
+    MemberStanding, MembershipError, MembershipOp, MembershipOutcome, MembershipRequest, NotCommitted, Progress,
 };
 pub use propose_at::propose_at;
 pub use proposer::ProposeError;
 pub use quorum_contact::QuorumContact;
-pub use reach::reach_at;
+pub use reach::probe_member;
 pub use reads::{ReadError, ReadPermit};
 pub use replica::{Contact, MemberStatus, Peer, Role, Status, node_uuid};
 pub use server::PeerServer;
 pub use sessions::SessionRenewal;
 pub use snapshot::SnapshotInfo;
-pub use upgrade::{MemberProgram, Program, UpgradeError, UpgradeState, finalize_upgrade, upgrade_state};
-pub use version_range::{SupportedVersions, ToldVersion};
+pub use upgrade::{BinaryInfo, MemberBinary, UpgradeError, UpgradeState, finalize_upgrade, upgrade_state};
+pub use version_range::{ReportedVersion, SupportedVersions};
 
 use crate::clock::Clock;
 use crate::metrics::ReplicationMetrics;
-use crate::peer::{Disks, Pool};
+use crate::peer::{DiskStates, Pool};
 use crate::raft_types::{Entry, NodeInfo};
 use crate::storage::{Identity, Space, StateStore, Storage};
-use crate::systemd::Watched;
+use crate::systemd::WatchedThread;
 use crate::telemetry::events;
 use crate::watch::Watches;
 use arc_swap::ArcSwap;
@@ -235,13 +235,18 @@ impl Consensus {
     }
 
     /// Returns whether each of the other members answers this node, by node id, with the reason if it does not.
-    pub async fn reach(&self) -> BTreeMap<u64, Result<(), String>> {
-        reach::reach(&self.inner.replica).await
+    pub async fn reachability(&self) -> BTreeMap<u64, Result<(), String>> {
+        reach::reachability(&self.inner.replica).await
     }
 
     /// Sends a request to another member. Returns the response of its [`MemberService`].
-    pub async fn ask_member(&self, peer: &Peer, request: &[u8], limit: Duration) -> Result<bytes::Bytes, AskError> {
-        members::ask_member(&self.inner.replica, peer, request, limit).await
+    pub async fn call_member(
+        &self,
+        peer: &Peer,
+        request: &[u8],
+        limit: Duration,
+    ) -> Result<bytes::Bytes, MemberCallError> {
+        members::call_member(&self.inner.replica, peer, request, limit).await
     }
 
     /// Builds a snapshot of this node's state now.
@@ -260,7 +265,7 @@ impl Consensus {
     }
 
     /// Records that this node has applied everything that the leader had committed when it was asked.
-    pub fn note_caught_up(&self) {
+    pub fn set_caught_up(&self) {
         self.inner.replica.participation.set_caught_up();
     }
 
@@ -277,13 +282,13 @@ impl Consensus {
     }
 
     /// Returns this node's knowledge of the disks of the other members.
-    pub fn disks(&self) -> &Disks {
+    pub fn disks(&self) -> &DiskStates {
         self.inner.replica.pool.disks()
     }
 
     /// Waits until this node detects that its disk was restored to an older state. Returns how it was detected.
-    pub async fn until_put_back(&self) -> String {
-        self.inner.disks.until_put_back().await
+    pub async fn until_disk_rollback(&self) -> String {
+        self.inner.disks.until_rollback().await
     }
 
     /// Waits until this node learns that it no longer belongs to the cluster. Returns the reason as text for users.
@@ -302,14 +307,14 @@ impl Consensus {
     }
 
     /// Returns the threads and tasks that must make progress for this node to work: the log writer, the apply thread, and the raft core.
-    pub fn watched(&self) -> [Watched; 3] {
+    pub fn watched_threads(&self) -> [WatchedThread; 3] {
         let storage = &self.inner.replica.storage;
         [storage.log.watched(), storage.state.watched(), self.inner.liveness.watched()]
     }
 
     /// Updates the gauges before a scrape. The values of this node are then current; those of peers are at most half a second old.
-    pub fn renew_gauges(&self) {
-        self.inner.gauges.renew();
+    pub fn update_gauges(&self) {
+        self.inner.gauges.update();
     }
 
     /// Waits until the raft core or the storage has failed, and returns the reason. The node must stop then.
@@ -324,11 +329,11 @@ impl Consensus {
         // The raft core may wait for such a write, and has to end first.
         replica.storage.log.stop_waiting();
         self.inner.membership.close();
-        self.inner.liveness.quiet().await;
+        self.inner.liveness.until_idle().await;
         if let Err(error) = replica.raft.shutdown().await {
             tracing::error!(%error, "the raft core ended with an error");
         }
-        replica.tasks.ended().await;
+        replica.tasks.join_all().await;
         if let Err(error) = replica.storage.log.close().await {
             tracing::error!(%error, "the log was not closed");
         }
@@ -351,8 +356,8 @@ pub fn log_after(consensus: &Consensus, after: u64, bytes_max: usize) -> io::Res
 }
 
 /// Returns how long a member is behind whose log ends with this index, at least. `None`: this node has not seen the log grow beyond it.
-pub fn behind(consensus: &Consensus, index: u64) -> Option<Duration> {
-    consensus.inner.gauges.behind(index)
+pub fn lag_time(consensus: &Consensus, index: u64) -> Option<Duration> {
+    consensus.inner.gauges.lag_time(index)
 }
 
 /// Whether this node is stalled while another server is clearly faster.
@@ -370,13 +375,13 @@ pub async fn begin_drain(consensus: &Consensus) {
     consensus.inner.replica.participation.set_draining();
     consensus.membership().hand_over().await;
     // Distant members may still have writes on the way to this node, if it led a moment ago.
-    tokio::time::sleep(consensus.inner.replica.storage.log.patience().network_time()).await;
+    tokio::time::sleep(consensus.inner.replica.storage.log.election_grace().network_time()).await;
 }
 
 /// Builds the replica and the parts on top of it, and starts their tasks.
 async fn assemble(parts: Parts, form: bool) -> Result<Consensus, StartError> {
     let inflight_bytes_max = parts.config.inflight_bytes_max;
-    let hints = parts.config.hints.clone();
+    let hints = parts.config.address_hints.clone();
     let replica = Arc::new(build(parts).await?);
     let proposer = Proposer::new(Arc::clone(&replica), inflight_bytes_max);
     let reads = ReadGate::new(Arc::clone(&replica));
@@ -402,7 +407,7 @@ async fn assemble(parts: Parts, form: bool) -> Result<Consensus, StartError> {
     let liveness = CoreLiveness::start(&replica);
     tracker::start(&replica, &announcer, &gauges, form);
     let member_disks = MemberDisks::new(Arc::clone(&replica));
-    replica.tasks.spawn(member_disks.clone().watch_room());
+    replica.tasks.spawn(member_disks.clone().watch_space());
     if form {
         let first = BTreeMap::from([(replica.identity.node_id, replica.info())]);
         let formed = replica.raft.initialize(first).await;
@@ -428,8 +433,8 @@ async fn assemble(parts: Parts, form: bool) -> Result<Consensus, StartError> {
 /// Builds the raft core, which does not run yet.
 async fn build(parts: Parts) -> Result<Replica, StartError> {
     let Parts { config, storage, identity, info, pool, space, metrics, clock } = parts;
-    let core = config.core(&uuid::Uuid::from_bytes(identity.cluster_id).to_string())?;
-    pool.set_patience(storage.log.patience().clone());
+    let core = config.to_openraft(&uuid::Uuid::from_bytes(identity.cluster_id).to_string())?;
+    pool.set_election_grace(storage.log.election_grace().clone());
     let built = Raft::build(identity.node_id, core, pool.clone(), storage.log.clone(), storage.state.clone()).await;
     let raft = built.map_err(|source| StartError::Build { source })?;
     let state = storage.state.store();
@@ -441,7 +446,7 @@ async fn build(parts: Parts) -> Result<Replica, StartError> {
     if let Some(why) = fenced {
         tracing::error!(message_id = events::NODE_FENCED, %why, "fenced since before the start");
     }
-    let tasks = Tasks::here(pool.requests().clone());
+    let tasks = Tasks::on_current_runtime(pool.request_runtime().clone());
     Ok(Replica {
         raft,
         storage,

@@ -1,6 +1,6 @@
 //! Proposes a command for a member whose consensus cannot run.
 
-use super::messages::{Answer as _, Answered, Committed, NotCommitted, Request};
+use super::messages::{Committed, NotCommitted, PeerResponse as _, PeerResult, Request};
 use crate::peer::Pool;
 use bytes::Bytes;
 use konsul_api::error::innermost;
@@ -18,8 +18,9 @@ pub async fn propose_at<P: Proposal>(
     let mut command = Vec::new();
     proposal.encode(&mut command);
     let request = Bytes::from(Request::Propose { command: &command }.encode());
-    let (_, answer) = pool.call_at(address, request, limit).await.map_err(|error| innermost(&error))?;
-    let answer = Answered::<Result<Committed, NotCommitted>>::decode(&answer).map_err(|error| error.to_string())?;
-    let committed = answer.map_err(|refusal| refusal.to_string())?.map_err(|error| error.to_string())?;
+    let (_, response) = pool.call_at(address, request, limit).await.map_err(|error| innermost(&error))?;
+    let response =
+        PeerResult::<Result<Committed, NotCommitted>>::decode(&response).map_err(|error| error.to_string())?;
+    let committed = response.map_err(|refusal| refusal.to_string())?.map_err(|error| error.to_string())?;
     P::outcome(committed.outcome).map_err(|error| error.to_string())
 }

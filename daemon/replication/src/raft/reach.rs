@@ -10,24 +10,24 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Time limit for the response of a member. It is longer than one attempt to connect, whose error is more informative.
-const REACH: Duration = Duration::from_millis(1_200);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1_200);
 
 /// Returns whether each of the other members answers this node, by node id, with the reason if it does not. Asks all of them concurrently,
 /// over the connections between nodes: those prove which node answers, which an address of a member's HTTP API does not.
-pub(super) async fn reach(replica: &Replica) -> BTreeMap<u64, Result<(), String>> {
-    let asked = replica.others().into_iter().map(|peer| async move {
+pub(super) async fn reachability(replica: &Replica) -> BTreeMap<u64, Result<(), String>> {
+    let requested = replica.others().into_iter().map(|peer| async move {
         // Any response suffices. This request is cheap, and every released version supports it.
-        let request = Bytes::from(Request::Report.encode());
-        let answer = replica.pool.call(peer.id, &peer.info, request, REACH).await;
-        (peer.id, answer.map(drop).map_err(|error| why_unreached(&error)))
+        let request = Bytes::from(Request::AutopilotReport.encode());
+        let response = replica.pool.call(peer.id, &peer.info, request, PROBE_TIMEOUT).await;
+        (peer.id, response.map(drop).map_err(|error| why_unreached(&error)))
     });
-    future::join_all(asked).await.into_iter().collect()
+    future::join_all(requested).await.into_iter().collect()
 }
 
 /// Returns what the member at this address says about itself in a handshake. The caller needs no running consensus, and the member
 /// changes nothing.
-pub async fn reach_at(pool: &Pool, address: &str, limit: Duration) -> Result<PeerIdentity, CallError> {
-    let (peer, _report) = pool.call_at(address, Bytes::from(Request::Report.encode()), limit).await?;
+pub async fn probe_member(pool: &Pool, address: &str, limit: Duration) -> Result<PeerIdentity, CallError> {
+    let (peer, _report) = pool.call_at(address, Bytes::from(Request::AutopilotReport.encode()), limit).await?;
     Ok(peer)
 }
 
@@ -36,7 +36,7 @@ fn why_unreached(error: &CallError) -> String {
     match error {
         CallError::NotSent { reason: NotSentReason::TimedOut { .. }, .. }
         | CallError::Lost { reason: LostReason::TimedOut { .. }, .. } => {
-            format!("no response within {} ms", REACH.as_millis())
+            format!("no response within {} ms", PROBE_TIMEOUT.as_millis())
         }
         CallError::NotSent { .. } | CallError::Lost { .. } => {
             let text = innermost(error);

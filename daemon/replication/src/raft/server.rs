@@ -4,14 +4,16 @@ use super::announcer::{Announcer, addresses_in_use};
 use super::comparison::StateComparison;
 use super::disks::DiskMonitor;
 use super::members::{MemberService, RequestingMember};
-use super::membership::{Membership, begin_transfer, examine_other};
-use super::messages::{Answer, Fenced, LastVote, MemberAnswer, Refusal, Report, Request, SessionRenewed, SessionTimes};
+use super::membership::{Membership, begin_transfer, relay_report};
+use super::messages::{
+    Fenced, LastVote, PeerResponse, Refusal, Report, Request, ServiceResponse, SessionRenewed, SessionTimes,
+};
 use super::proposer::Proposer;
 use super::reads::ReadGate;
 use super::replica::Replica;
 use super::sessions::SessionRenewal;
 use super::slow_flush;
-use crate::peer::LeaderStanding;
+use crate::peer::QuorumStatus;
 use crate::raft_types::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotMeta, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, Vote, VoteRequest, VoteResponse,
@@ -38,9 +40,9 @@ impl PeerServer {
     pub async fn append(
         &self,
         request: AppendEntriesRequest,
-        leader: LeaderStanding,
+        leader: QuorumStatus,
     ) -> Result<AppendEntriesResponse, String> {
-        self.undamaged()?;
+        self.check_no_rollback()?;
         self.replica.meter().learn_committed(request.leader_commit.map_or(0, |id| id.index));
         if !request.entries.is_empty() && self.replica.space.is_critical() {
             // Sending no response is better than a failed flush, which stops the node.
@@ -49,19 +51,20 @@ impl PeerServer {
         }
         let has_entries = !request.entries.is_empty();
         self.replica.leadership.announce(request.vote.leader_id);
-        let (patience, is_working) = (self.replica.storage.log.patience(), || self.replica.disk().is_working());
-        let response = slow_flush::append(&self.replica.raft, patience, request, is_working).await;
+        let (election_grace, is_working) =
+            (self.replica.storage.log.election_grace(), || self.replica.disk().is_working());
+        let response = slow_flush::append(&self.replica.raft, election_grace, request, is_working).await;
         let response = response.map_err(|e| e.to_string())?;
-        self.disks.note_answer(&response, has_entries);
-        if leader == LeaderStanding::Acknowledged && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-            self.replica.leadership.heard_now();
+        self.disks.record_response(&response, has_entries);
+        if leader == QuorumStatus::Acknowledged && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            self.replica.leadership.record_contact();
         }
         Ok(response)
     }
 
     /// Returns an error if the disk of this node was restored to an older state. Then it accepts nothing from a leader.
-    fn undamaged(&self) -> Result<(), String> {
-        self.replica.why_put_back().map_or(Ok(()), Err)
+    fn check_no_rollback(&self) -> Result<(), String> {
+        self.replica.rollback_reason().map_or(Ok(()), Err)
     }
 
     /// Answers a candidate that asks for a vote.
@@ -73,7 +76,7 @@ impl PeerServer {
     /// Answers a node that asks whether it could win an election.
     pub async fn pre_vote(&self, request: VoteRequest) -> Result<VoteResponse, String> {
         self.may_vote(&request)?;
-        self.replica.storage.log.patience().allow_pre_vote()?;
+        self.replica.storage.log.election_grace().allow_pre_vote()?;
         self.replica.raft.pre_vote(request).await.map_err(|e| e.to_string())
     }
 
@@ -93,8 +96,9 @@ impl PeerServer {
         if let Some(why) = self.replica.fenced() {
             return Err(format!("fenced: {why}"));
         }
-        let (patience, flush) = (self.replica.storage.log.patience(), self.replica.disk().next_flush_time());
-        slow_flush::take_over(&self.replica.raft, patience, request, flush).await.map_err(|e| e.to_string())
+        let (election_grace, flush) =
+            (self.replica.storage.log.election_grace(), self.replica.disk().next_flush_time());
+        slow_flush::take_over(&self.replica.raft, election_grace, request, flush).await.map_err(|e| e.to_string())
     }
 
     /// Installs a snapshot that was received completely.
@@ -104,14 +108,14 @@ impl PeerServer {
         meta: SnapshotMeta,
         file: SnapshotFile,
     ) -> Result<SnapshotResponse, String> {
-        self.undamaged()?;
-        self.replica.leadership.heard_now();
+        self.check_no_rollback()?;
+        self.replica.leadership.record_contact();
         let snapshot = Snapshot { meta, snapshot: file };
         self.replica.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string())
     }
 
     /// Answers a request of a member. A request that is not about consensus goes to `others`, once that exists.
-    pub async fn answer(&self, from: RequestingMember, request: Bytes, others: Option<&impl MemberService>) -> Bytes {
+    pub async fn respond(&self, from: RequestingMember, request: Bytes, others: Option<&impl MemberService>) -> Bytes {
         match Request::decode(&request) {
             Ok(Request::Propose { command }) => {
                 self.proposer.propose_for_peer(request.slice_ref(command), &[]).await.encode()
@@ -122,34 +126,38 @@ impl PeerServer {
             Ok(Request::ReadIndex { consistency, voted }) => {
                 let asker = voted.map(|voted| (from.node_id, voted));
                 let index =
-                    if self.replica.leads() { self.reads.read_index_here(consistency, asker).await } else { None };
-                self.replica.pool.hurry_commit();
+                    if self.replica.leads() { self.reads.read_index_as_leader(consistency, asker).await } else { None };
+                self.replica.pool.send_commit_now();
                 index.ok_or(Refusal::NotLeader).encode()
             }
             Ok(Request::Transfer { to }) => begin_transfer(&self.replica, to).await.encode(),
             Ok(Request::Change { request }) => self.membership.serve_change(request).await.encode(),
-            Ok(Request::Greet { info, process }) => self.announcer.greeted(from, info, process).await.encode(),
+            Ok(Request::Greet { info, process }) => self.announcer.handle_greeting(from, info, process).await.encode(),
             Ok(Request::Process) => self.announcer.process().encode(),
             Ok(Request::Addresses) => addresses_in_use(&self.replica).encode(),
-            Ok(Request::Report) => self.membership.published_report().map(Report).ok_or(Refusal::NotLeader).encode(),
-            Ok(Request::Examine) => self.comparison.examined().encode(),
-            Ok(Request::ExamineOther { id }) => examine_other(&self.replica, id).await.encode(),
-            Ok(Request::Judge { verdict }) => Fenced(self.comparison.judged(&verdict).await).encode(),
-            // The vote on a disk that was restored to an older state is not the last vote of this node.
-            Ok(Request::Voted) => {
-                LastVote(self.replica.voted().filter(|_| self.replica.why_put_back().is_none())).encode()
+            Ok(Request::AutopilotReport) => {
+                self.membership.published_report().map(Report).ok_or(Refusal::NotLeader).encode()
             }
-            Ok(Request::Disks { seen }) => Fenced(self.disks.hear_of_disks(&seen)).encode(),
+            Ok(Request::MemberReport) => self.comparison.own_report().encode(),
+            Ok(Request::RelayReport { id }) => relay_report(&self.replica, id).await.encode(),
+            Ok(Request::Verdict { verdict }) => Fenced(self.comparison.apply_verdict(&verdict).await).encode(),
+            // The vote on a disk that was restored to an older state is not the last vote of this node.
+            Ok(Request::LastVote) => {
+                LastVote(self.replica.voted().filter(|_| self.replica.rollback_reason().is_none())).encode()
+            }
+            Ok(Request::Disks { seen }) => Fenced(self.disks.handle_report(&seen)).encode(),
             Ok(Request::Compare) => self.comparison.compare_for_peer().await.encode(),
             Ok(Request::RenewSession { session }) => {
-                self.sessions.renew_here(session).map(SessionRenewed).ok_or(Refusal::NotLeader).encode()
+                self.sessions.renew_as_leader(session).map(SessionRenewed).ok_or(Refusal::NotLeader).encode()
             }
             Ok(Request::SessionTimes { sessions }) => {
-                self.sessions.left_here(&sessions).map(SessionTimes).ok_or(Refusal::NotLeader).encode()
+                self.sessions.remaining_as_leader(&sessions).map(SessionTimes).ok_or(Refusal::NotLeader).encode()
             }
-            Ok(Request::RightsTaken) => self.reads.rights_taken_here().await.ok_or(Refusal::NotLeader).encode(),
+            Ok(Request::RevocationIndex) => {
+                self.reads.leader_revocation_index().await.ok_or(Refusal::NotLeader).encode()
+            }
             Ok(Request::Member { request: inner }) => match others {
-                Some(others) => MemberAnswer(others.answer(from, request.slice_ref(inner)).await).encode(),
+                Some(others) => ServiceResponse(others.respond(from, request.slice_ref(inner)).await).encode(),
                 None => Refusal::Unreadable("this node serves no requests of members yet".to_owned()).encode(),
             },
             Err(error) => Refusal::Unreadable(error.to_string()).encode(),

@@ -5,7 +5,7 @@
 
 use super::messages::{Request, SessionRenewed, SessionTimes};
 use super::reads::ReadError;
-use super::replica::{PAUSE, Replica};
+use super::replica::{RETRY_BACKOFF_MIN, Replica};
 use konsul_api::time::millis;
 use konsul_state::Index;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Upper bound of the sessions in one request for remaining times.
-const ASKED_MAX: usize = 4_096;
+const SESSIONS_PER_REQUEST_MAX: usize = 4_096;
 /// Interval at which a renewal that waits for entries checks the progress of this node.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -27,32 +27,32 @@ impl SessionRenewal {
     /// Restarts the time of a session that has a TTL, on the node that leads. Returns whether the session exists. Without a leader, it
     /// waits as long as `raft.hold` allows.
     pub async fn renew(&self, session: [u8; 16]) -> Result<bool, ReadError> {
-        let mut patience = LeaderWait::new();
+        let mut election_grace = LeaderWait::new();
         loop {
-            let answer = match self.replica.claimed_leader() {
-                None => self.renew_here(session),
+            let response = match self.replica.claimed_leader() {
+                None => self.renew_as_leader(session),
                 Some(leader) => {
                     let request = Request::RenewSession { session };
-                    let answer = self.replica.ask(&leader, &request, self.replica.settings.lease * 2).await;
-                    answer.ok().map(|SessionRenewed(is_there)| is_there)
+                    let response = self.replica.call(&leader, &request, self.replica.settings.lease * 2).await;
+                    response.ok().map(|SessionRenewed(is_there)| is_there)
                 }
             };
-            match answer {
+            match response {
                 Some(is_there) => return Ok(is_there),
-                None => patience.pause(&self.replica).await?,
+                None => election_grace.pause(&self.replica).await?,
             }
         }
     }
 
     /// Waits until an entry is overdue on this node, and then asks the leader for the index of the newest revocation of permissions. Such a
     /// node cannot catch up with the leader, but it can still check a renewal if it knows that revocation.
-    pub async fn rights_taken_if_behind(&self) -> Index {
+    pub async fn revocation_if_behind(&self) -> Index {
         loop {
             tokio::time::sleep(PROGRESS_POLL_INTERVAL).await;
             if self.replica.overdue_entry().is_some()
                 && let Some(leader) = self.replica.claimed_leader()
                 && let Ok(index) =
-                    self.replica.ask(&leader, &Request::RightsTaken, self.replica.settings.lease * 2).await
+                    self.replica.call(&leader, &Request::RevocationIndex, self.replica.settings.lease * 2).await
             {
                 return index;
             }
@@ -60,49 +60,49 @@ impl SessionRenewal {
     }
 
     /// Returns the remaining time of each session if it is not renewed; `None` if it has no TTL or has ended meanwhile.
-    pub async fn left(&self, sessions: &[[u8; 16]]) -> Result<Vec<Option<Duration>>, ReadError> {
+    pub async fn remaining(&self, sessions: &[[u8; 16]]) -> Result<Vec<Option<Duration>>, ReadError> {
         let mut all = Vec::with_capacity(sessions.len());
-        for asked in sessions.chunks(ASKED_MAX) {
-            all.extend(self.left_of(asked).await?);
+        for requested in sessions.chunks(SESSIONS_PER_REQUEST_MAX) {
+            all.extend(self.remaining_of_chunk(requested).await?);
         }
         Ok(all)
     }
 
-    async fn left_of(&self, asked: &[[u8; 16]]) -> Result<Vec<Option<Duration>>, ReadError> {
-        let mut patience = LeaderWait::new();
+    async fn remaining_of_chunk(&self, requested: &[[u8; 16]]) -> Result<Vec<Option<Duration>>, ReadError> {
+        let mut election_grace = LeaderWait::new();
         loop {
-            let answer = match self.replica.claimed_leader() {
-                None => self.left_here(asked),
+            let response = match self.replica.claimed_leader() {
+                None => self.remaining_as_leader(requested),
                 Some(leader) => {
-                    let request = Request::SessionTimes { sessions: asked.to_vec() };
-                    let answer = self.replica.ask(&leader, &request, self.replica.settings.lease * 2).await;
-                    answer.ok().map(|SessionTimes(left)| left).filter(|left| left.len() == asked.len())
+                    let request = Request::SessionTimes { sessions: requested.to_vec() };
+                    let response = self.replica.call(&leader, &request, self.replica.settings.lease * 2).await;
+                    response.ok().map(|SessionTimes(left)| left).filter(|left| left.len() == requested.len())
                 }
             };
-            match answer {
+            match response {
                 Some(left) => return Ok(left),
-                None => patience.pause(&self.replica).await?,
+                None => election_grace.pause(&self.replica).await?,
             }
         }
     }
 
     /// Renews a session as the leader. Returns `None` if this node does not lead, or is not certain of it.
-    pub(super) fn renew_here(&self, session: [u8; 16]) -> Option<bool> {
-        if !self.answers() {
+    pub(super) fn renew_as_leader(&self, session: [u8; 16]) -> Option<bool> {
+        if !self.can_respond() {
             return None;
         }
         self.replica.state().session_times().renew(session)
     }
 
     /// Returns the remaining times as the leader, or `None` as above.
-    pub(super) fn left_here(&self, sessions: &[[u8; 16]]) -> Option<Vec<Option<Duration>>> {
-        if !self.answers() {
+    pub(super) fn remaining_as_leader(&self, sessions: &[[u8; 16]]) -> Option<Vec<Option<Duration>>> {
+        if !self.can_respond() {
             return None;
         }
-        self.replica.state().session_times().left(sessions)
+        self.replica.state().session_times().remaining(sessions)
     }
 
-    fn answers(&self) -> bool {
+    fn can_respond(&self) -> bool {
         self.replica.leadership.has_lease() && !self.replica.is_fenced()
     }
 }
@@ -115,16 +115,16 @@ struct LeaderWait {
 
 impl LeaderWait {
     fn new() -> LeaderWait {
-        LeaderWait { started: Instant::now(), backoff: PAUSE }
+        LeaderWait { started: Instant::now(), backoff: RETRY_BACKOFF_MIN }
     }
 
     /// Waits before the next attempt, or returns an error if the time is used up.
     async fn pause(&mut self, replica: &Replica) -> Result<(), ReadError> {
         let waited = self.started.elapsed();
-        if waited >= replica.hold() {
+        if waited >= replica.leader_wait() {
             return Err(ReadError::NoLeader { waited_ms: millis(waited) });
         }
-        replica.leadership.pause(&mut self.backoff).await;
+        replica.leadership.back_off(&mut self.backoff).await;
         Ok(())
     }
 }

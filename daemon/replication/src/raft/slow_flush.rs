@@ -1,7 +1,7 @@
 //! Handles the messages of a leader on a node whose flushes take longer than openraft waits. The simulator runs the same functions.
 
 use crate::raft_types::{LeaderId, Vote};
-use crate::storage::Patience;
+use crate::storage::ElectionGrace;
 use openraft::alias::InstantOf;
 use openraft::async_runtime::Select2;
 use openraft::errors::{Fatal, RaftError};
@@ -15,7 +15,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 /// Pause between two checks whether a heartbeat can be answered. On a fast disk, the core answers before the first one.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Handles entries or a heartbeat. `is_working` returns whether the disk is only slow. If it has stopped, this node falls silent, so that
 /// the leader stops counting on it.
@@ -31,7 +31,7 @@ const LOOK: Duration = Duration::from_millis(5);
 /// The response therefore means the same as that of openraft, also to a leader of an earlier release. Entries are never answered early.
 pub async fn append<C, SM>(
     raft: &Raft<C, SM>,
-    patience: &Patience<InstantOf<C>>,
+    election_grace: &ElectionGrace<InstantOf<C>>,
     request: AppendEntriesRequest<C>,
     is_working: impl Fn() -> bool + Send + Sync,
 ) -> Result<AppendEntriesResponse<C>, RaftError<C>>
@@ -41,7 +41,7 @@ where
 {
     let (vote, previous) = (request.vote, request.prev_log_id);
     if request.leader_commit.is_some_and(|committed| committed.leader_id == vote.leader_id) {
-        patience.established(vote.leader_id.term);
+        election_grace.leader_established(vote.leader_id.term);
     }
     if !request.entries.is_empty() {
         return raft.append_entries(request).await;
@@ -49,7 +49,7 @@ where
     let arrived = C::now();
     let is_true = async {
         loop {
-            C::sleep(LOOK).await;
+            C::sleep(POLL_INTERVAL).await;
             if !is_working() {
                 // Only the core answers now, which may take minutes.
                 return std::future::pending().await;
@@ -67,7 +67,7 @@ where
         }
     };
     match C::select2(pin!(raft.append_entries(request)), pin!(is_true)).await {
-        Select2::First(answer) | Select2::Second(answer) => answer,
+        Select2::First(response) | Select2::Second(response) => response,
     }
 }
 
@@ -78,7 +78,7 @@ where
 /// of its term, and openraft ignores the request once this node has another vote.
 pub async fn take_over<C, SM>(
     raft: &Raft<C, SM>,
-    patience: &Patience<InstantOf<C>>,
+    election_grace: &ElectionGrace<InstantOf<C>>,
     request: TransferLeaderRequest<C>,
     flush: Duration,
 ) -> Result<TransferLeaderResponse<C>, Fatal<C>>
@@ -86,12 +86,12 @@ where
     C: RaftTypeConfig<NodeId = u64, Term = u64, LeaderId = LeaderId, Vote = Vote>,
     SM: RaftStateMachine<C>,
 {
-    patience.expect(request.from_leader().leader_id.term + 1, flush);
+    election_grace.expect_election(request.from_leader().leader_id.term + 1, flush);
     loop {
-        let answer = raft.handle_transfer_leader(request.clone()).await?;
-        let is_behind = matches!(answer, Err(TransferLeaderError::LogNotFlushed { .. }));
-        if !is_behind || patience.allow_pre_vote().is_ok() {
-            return Ok(answer);
+        let response = raft.handle_transfer_leader(request.clone()).await?;
+        let is_behind = matches!(response, Err(TransferLeaderError::LogNotFlushed { .. }));
+        if !is_behind || election_grace.allow_pre_vote().is_ok() {
+            return Ok(response);
         }
     }
 }

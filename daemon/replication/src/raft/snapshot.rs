@@ -19,12 +19,12 @@ pub struct SnapshotInfo {
 }
 
 /// Interval at which the raft core is asked again for the snapshot.
-const SNAPSHOT_LOOK: Duration = Duration::from_millis(200);
+const TRIGGER_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which the newest snapshot is verified. In a quiet cluster, nothing else reads it for months.
-const VERIFY_EVERY: Duration = Duration::from_secs(3600);
+const VERIFY_INTERVAL: Duration = Duration::from_secs(3600);
 /// The pause after a verification is this many times as long as it took, because a member with a full disk refuses every transfer.
-const VERIFY_PAUSE_FACTOR: u32 = 20;
-const VERIFY_PAUSE_MIN: Duration = Duration::from_secs(1);
+const VERIFY_DELAY_FACTOR: u32 = 20;
+const VERIFY_DELAY_MIN: Duration = Duration::from_secs(1);
 
 /// Builds a snapshot of this node's state now.
 pub(super) async fn build(replica: &Replica) -> Result<SnapshotInfo, ReadError> {
@@ -36,7 +36,7 @@ pub(super) async fn build(replica: &Replica) -> Result<SnapshotInfo, ReadError> 
     while metrics.borrow_watched().snapshot.map_or(0, |id| id.index) < applied {
         // The request is repeated, because a snapshot that was already being built may end before this index.
         replica.raft.trigger().snapshot().await.map_err(|_| ReadError::Stopping)?;
-        if let Ok(gone) = timeout(SNAPSHOT_LOOK, metrics.changed()).await {
+        if let Ok(gone) = timeout(TRIGGER_INTERVAL, metrics.changed()).await {
             gone.map_err(|_| ReadError::Stopping)?;
         }
     }
@@ -51,11 +51,11 @@ pub(super) async fn build(replica: &Replica) -> Result<SnapshotInfo, ReadError> 
 }
 
 /// Verifies the newest snapshot at the start, at intervals, and after a transfer that it may have spoilt. Replaces it if it is damaged.
-pub(super) async fn keep_intact(replica: Arc<Replica>) {
+pub(super) async fn verify_periodically(replica: Arc<Replica>) {
     loop {
         let began = Instant::now();
         let is_intact = is_intact(&replica).await;
-        let pause = (began.elapsed() * VERIFY_PAUSE_FACTOR).max(VERIFY_PAUSE_MIN);
+        let pause = (began.elapsed() * VERIFY_DELAY_FACTOR).max(VERIFY_DELAY_MIN);
         // The state of a fenced node must not get into a snapshot.
         if !is_intact && !replica.is_fenced() && replica.raft.trigger().snapshot().await.is_err() {
             return;
@@ -63,7 +63,7 @@ pub(super) async fn keep_intact(replica: Arc<Replica>) {
         let next = async {
             sleep(pause).await;
             if is_intact {
-                timeout(VERIFY_EVERY, replica.pool.snapshot_is_doubted()).await.unwrap_or(());
+                timeout(VERIFY_INTERVAL, replica.pool.until_snapshot_suspect()).await.unwrap_or(());
             }
         };
         if replica.tasks.stop.run_until_cancelled(next).await.is_none() {

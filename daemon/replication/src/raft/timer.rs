@@ -29,7 +29,7 @@ mod tests {
     use std::time::Duration;
 
     #[tokio::test]
-    async fn it_ends_and_not_too_early() {
+    async fn the_timer_fires_and_never_early() {
         for wait in [Duration::ZERO, Duration::from_micros(300)] {
             let until = Instant::now() + wait;
             sleep_precisely(until).await.unwrap();

@@ -8,25 +8,25 @@ use konsul_state::{StateError, UpgradeCluster};
 
 /// The binary of a member, or why it is not known.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MemberProgram {
+pub struct MemberBinary {
     pub peer: Peer,
     pub voter: bool,
-    pub program: Result<Program, String>,
+    pub binary: Result<BinaryInfo, String>,
 }
 
 /// The binary that a member runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Program {
+pub struct BinaryInfo {
     pub version: String,
     /// The oldest and the newest cluster version that it supports.
-    pub understands: (u32, u32),
+    pub supported: (u32, u32),
 }
 
 /// The progress of an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UpgradeState {
     pub cluster_version: u32,
-    pub members: Vec<MemberProgram>,
+    pub members: Vec<MemberBinary>,
 }
 
 /// The reason why the cluster version was not raised.
@@ -46,23 +46,23 @@ pub enum UpgradeError {
 impl UpgradeState {
     /// Returns the newest version that at least one member supports.
     pub fn newest(&self) -> u32 {
-        let known = self.members.iter().filter_map(|member| member.program.as_ref().ok());
-        known.map(|program| program.understands.1).max().unwrap_or(self.cluster_version).max(self.cluster_version)
+        let known = self.members.iter().filter_map(|member| member.binary.as_ref().ok());
+        known.map(|binary| binary.supported.1).max().unwrap_or(self.cluster_version).max(self.cluster_version)
     }
 
     /// Returns why members keep the upgrade from being finalized, one text for each. Empty if there is nothing to finalize.
-    pub fn blocked(&self) -> Vec<String> {
+    pub fn blockers(&self) -> Vec<String> {
         let newest = self.newest();
         if newest == self.cluster_version {
             return Vec::new();
         }
-        let why = |member: &MemberProgram| {
+        let why = |member: &MemberBinary| {
             let name = &member.peer.info.name;
-            match &member.program {
-                Ok(program) if program.understands.1 >= newest => None,
-                Ok(program) => Some(format!(
+            match &member.binary {
+                Ok(binary) if binary.supported.1 >= newest => None,
+                Ok(binary) => Some(format!(
                     "{name} runs {}, which supports cluster versions up to {}: install the newer version there",
-                    program.version, program.understands.1
+                    binary.version, binary.supported.1
                 )),
                 Err(why) => Some(format!(
                     "the version of {name} is unknown: {why}; start the node, or remove it from the cluster"
@@ -77,9 +77,9 @@ impl UpgradeState {
 pub async fn upgrade_state(consensus: &Consensus) -> Result<UpgradeState, StateError> {
     let members = consensus.status().members;
     let examined = members.into_iter().map(|member| async move {
-        let program = consensus.comparison().examine(&member.peer).await;
-        let program = program.map(|found| Program { version: found.program, understands: found.versions });
-        MemberProgram { peer: member.peer, voter: member.voter, program }
+        let binary = consensus.comparison().fetch_report(&member.peer).await;
+        let binary = binary.map(|found| BinaryInfo { version: found.binary_version, supported: found.versions });
+        MemberBinary { peer: member.peer, voter: member.voter, binary }
     });
     let members = join_all(examined).await;
     Ok(UpgradeState { cluster_version: consensus.cluster_version()?, members })
@@ -88,7 +88,7 @@ pub async fn upgrade_state(consensus: &Consensus) -> Result<UpgradeState, StateE
 /// Raises the cluster version to the newest one, if every member supports it. Returns the old and the new version.
 pub async fn finalize_upgrade(consensus: &Consensus) -> Result<(u32, u32), UpgradeError> {
     let state = upgrade_state(consensus).await.map_err(|source| UpgradeError::State { source })?;
-    let (from, to, blocked) = (state.cluster_version, state.newest(), state.blocked());
+    let (from, to, blocked) = (state.cluster_version, state.newest(), state.blockers());
     if !blocked.is_empty() {
         return Err(UpgradeError::Blocked { version: from, blocked });
     }
@@ -105,37 +105,37 @@ mod tests {
     use super::*;
     use crate::raft_types::NodeInfo;
 
-    fn state(cluster_version: u32, programs: &[Result<(&str, u32), &str>]) -> UpgradeState {
-        let member = |(id, program): (u64, &Result<(&str, u32), &str>)| MemberProgram {
+    fn state(cluster_version: u32, binaries: &[Result<(&str, u32), &str>]) -> UpgradeState {
+        let member = |(id, binary): (u64, &Result<(&str, u32), &str>)| MemberBinary {
             peer: Peer { id, info: NodeInfo { name: format!("n{id}"), ..NodeInfo::default() } },
             voter: true,
-            program: program
-                .map(|(version, newest)| Program { version: version.to_owned(), understands: (1, newest) })
+            binary: binary
+                .map(|(version, newest)| BinaryInfo { version: version.to_owned(), supported: (1, newest) })
                 .map_err(str::to_owned),
         };
-        UpgradeState { cluster_version, members: (1..).zip(programs).map(member).collect() }
+        UpgradeState { cluster_version, members: (1..).zip(binaries).map(member).collect() }
     }
 
     #[test]
     fn finalizing_waits_for_every_member_that_is_too_old_or_silent() {
         let new = || Ok(("0.2.0", 2));
         let all_new = state(1, &[new(), new(), new()]);
-        assert_eq!((all_new.newest(), all_new.blocked().len()), (2, 0));
+        assert_eq!((all_new.newest(), all_new.blockers().len()), (2, 0));
         let old = state(1, &[new(), Ok(("0.1.0", 1)), new()]);
         assert_eq!(old.newest(), 2);
         assert!(
-            old.blocked()[0].starts_with("n2 runs 0.1.0, which supports cluster versions up to 1"),
+            old.blockers()[0].starts_with("n2 runs 0.1.0, which supports cluster versions up to 1"),
             "{:?}",
-            old.blocked()
+            old.blockers()
         );
         let away = state(1, &[new(), new(), Err("it is down")]);
-        assert!(away.blocked()[0].contains("the version of n3 is unknown: it is down"), "{:?}", away.blocked());
+        assert!(away.blockers()[0].contains("the version of n3 is unknown: it is down"), "{:?}", away.blockers());
     }
 
     #[test]
     fn no_member_blocks_an_upgrade_if_there_is_none_to_finalize() {
         let away = state(2, &[Ok(("0.2.0", 2)), Err("it is down")]);
-        assert_eq!((away.newest(), away.blocked().len()), (2, 0));
+        assert_eq!((away.newest(), away.blockers().len()), (2, 0));
         assert_eq!(state(3, &[Ok(("0.2.0", 2))]).newest(), 3, "it never goes down");
     }
 }

@@ -14,10 +14,10 @@ impl SupportedVersions {
     /// The range that this binary supports.
     pub const OWN: SupportedVersions = SupportedVersions { oldest: VERSION_MIN, newest: VERSION_MAX };
     /// The range of a program that does not send one: the first release, which had no cluster versions.
-    pub const UNSAID: SupportedVersions = SupportedVersions { oldest: 1, newest: 1 };
+    pub const LEGACY: SupportedVersions = SupportedVersions { oldest: 1, newest: 1 };
 
     /// Returns the reason why a node with this binary cannot be a member of a cluster of this version, or `None` if it can.
-    pub fn misfit(self, version: u32) -> Option<String> {
+    pub fn incompatibility(self, version: u32) -> Option<String> {
         let SupportedVersions { oldest, newest } = self;
         let ours = env!("CARGO_PKG_VERSION");
         if newest < version {
@@ -39,18 +39,18 @@ impl SupportedVersions {
 
 /// The cluster version at the end of the response to a new member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ToldVersion(pub u32);
+pub struct ReportedVersion(pub u32);
 
-impl Encode for ToldVersion {
+impl Encode for ReportedVersion {
     fn put(&self, to: &mut Writer) {
         self.0.put(to);
     }
 }
 
-impl Decode<'_> for ToldVersion {
+impl Decode<'_> for ReportedVersion {
     /// Programs that know only version 2 do not send it.
-    fn get(from: &mut Reader<'_>, name: &'static str) -> Result<ToldVersion, DecodeError> {
-        if from.rest().is_empty() { Ok(ToldVersion(VERSION_MIN)) } else { from.u32(name).map(ToldVersion) }
+    fn get(from: &mut Reader<'_>, name: &'static str) -> Result<ReportedVersion, DecodeError> {
+        if from.rest().is_empty() { Ok(ReportedVersion(VERSION_MIN)) } else { from.u32(name).map(ReportedVersion) }
     }
 }
 
@@ -64,7 +64,7 @@ impl Encode for SupportedVersions {
 impl Decode<'_> for SupportedVersions {
     fn get(from: &mut Reader<'_>, name: &'static str) -> Result<SupportedVersions, DecodeError> {
         if from.rest().is_empty() {
-            return Ok(SupportedVersions::UNSAID);
+            return Ok(SupportedVersions::LEGACY);
         }
         let (oldest, newest) = Decode::get(from, name)?;
         Ok(SupportedVersions { oldest, newest })
@@ -77,12 +77,12 @@ mod tests {
     use konsul_state::encoded;
 
     #[test]
-    fn a_program_that_is_too_old_learns_which_version_is_needed() {
+    fn a_binary_that_is_too_old_learns_which_version_is_needed() {
         let program = SupportedVersions { oldest: 2, newest: 3 };
-        assert_eq!((program.misfit(2), program.misfit(3)), (None, None));
-        let old = program.misfit(4).unwrap();
+        assert_eq!((program.incompatibility(2), program.incompatibility(3)), (None, None));
+        let old = program.incompatibility(4).unwrap();
         assert!(old.contains("at version 4") && old.contains("up to 3") && old.contains("install konsuld"), "{old}");
-        let new = program.misfit(1).unwrap();
+        let new = program.incompatibility(1).unwrap();
         assert!(new.contains("at version 1") && new.contains("from 2") && new.contains("upgrade finalize"), "{new}");
     }
 

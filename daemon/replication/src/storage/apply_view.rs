@@ -5,15 +5,15 @@ use konsul_state::{StateError, Store, View};
 use std::time::Duration;
 
 /// Pause before another attempt. Slow clients lose their slots after a few seconds.
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Returns a view of the current state, and waits while clients use all slots. `pulse` belongs to the calling thread.
-pub(super) fn of(store: &Store, pulse: &Pulse) -> Result<View, StateError> {
+pub(super) fn open(store: &Store, pulse: &Pulse) -> Result<View, StateError> {
     loop {
         match store.view() {
-            Err(error) if error.is_for_want_of_readers() => {
-                std::thread::sleep(PAUSE);
-                pulse.repeat();
+            Err(error) if error.is_readers_full() => {
+                std::thread::sleep(RETRY_DELAY);
+                pulse.record_retry();
             }
             result => return result,
         }

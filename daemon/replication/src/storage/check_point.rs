@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 /// The digest of the state at one log index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Taken {
+pub struct IndexedDigest {
     pub index: Index,
     pub digest: Digest,
 }
@@ -21,7 +21,7 @@ pub struct Taken {
 #[derive(Debug)]
 pub(super) struct CheckPoints {
     views: SyncSender<(Index, View)>,
-    newest: watch::Receiver<Option<Taken>>,
+    newest: watch::Receiver<Option<IndexedDigest>>,
 }
 
 impl CheckPoints {
@@ -34,7 +34,7 @@ impl CheckPoints {
                 match view.digest() {
                     Ok(digest) => {
                         tracing::debug!(index = index.get(), %digest, "computed the digest of the state");
-                        tell.send_replace(Some(Taken { index, digest }));
+                        tell.send_replace(Some(IndexedDigest { index, digest }));
                     }
                     Err(error) => {
                         let error = chain(&error);
@@ -47,7 +47,7 @@ impl CheckPoints {
     }
 
     /// Passes on the view of the state at the check point `index`.
-    pub(super) fn reached(&self, index: Index, view: View) {
+    pub(super) fn submit(&self, index: Index, view: View) {
         match self.views.try_send((index, view)) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => {
@@ -59,7 +59,7 @@ impl CheckPoints {
     }
 
     /// Returns the newest digest since the start.
-    pub(super) fn newest(&self) -> Option<Taken> {
+    pub(super) fn newest(&self) -> Option<IndexedDigest> {
         *self.newest.borrow()
     }
 }

@@ -13,11 +13,11 @@ use std::time::Duration;
 #[derive(Debug)]
 pub struct ClusterClock {
     clock: Clock,
-    last: Mutex<Last>,
+    last: Mutex<LastApplied>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Last {
+struct LastApplied {
     time: ClusterTime,
     /// The date of the newest applied entry, in milliseconds since 1970; 0: it has none.
     wall_ms: u64,
@@ -74,11 +74,11 @@ impl ClusterClock {
 
     /// Returns the log entry for a command that is accepted now, or `None` if not all members support times. Then the command itself is the
     /// log entry.
-    pub fn entry(&self, command: &[u8]) -> Option<Vec<u8>> {
+    pub fn stamped_entry(&self, command: &[u8]) -> Option<Vec<u8>> {
         (self.cluster_version() >= VERSION_OF_SESSIONS).then(|| stamp(self.now(), command))
     }
 
-    fn last(&self) -> std::sync::MutexGuard<'_, Last> {
+    fn last(&self) -> std::sync::MutexGuard<'_, LastApplied> {
         lock(&self.last)
     }
 }
@@ -114,8 +114,8 @@ mod tests {
     #[test]
     fn entries_have_times_only_if_every_member_understands_them() {
         let clock = ClusterClock::start();
-        assert_eq!(clock.entry(b"command"), None);
+        assert_eq!(clock.stamped_entry(b"command"), None);
         clock.last().cluster_version = VERSION_OF_SESSIONS;
-        assert!(clock.entry(b"command").is_some_and(|entry| entry.ends_with(b"command")));
+        assert!(clock.stamped_entry(b"command").is_some_and(|entry| entry.ends_with(b"command")));
     }
 }

@@ -20,14 +20,14 @@ pub enum AclEnforcement {
 /// The facts as of the last applied entry.
 pub(super) struct ClusterFacts {
     pub(super) clock: ClusterClock,
-    guarding: Mutex<AclEnforcement>,
+    acl_enforcement: Mutex<AclEnforcement>,
 }
 
 impl ClusterFacts {
     /// Returns the facts before the state was read for the first time.
     pub(super) fn start() -> ClusterFacts {
         // Until the first read, each request examines the state itself.
-        ClusterFacts { clock: ClusterClock::start(), guarding: Mutex::new(AclEnforcement::On) }
+        ClusterFacts { clock: ClusterClock::start(), acl_enforcement: Mutex::new(AclEnforcement::On) }
     }
 
     pub(super) fn read(&self, view: &View) -> Result<(), StateError> {
@@ -36,13 +36,13 @@ impl ClusterFacts {
         } else if view.cluster_version()? < VERSION_OF_SESSIONS {
             AclEnforcement::Impossible
         } else {
-            AclEnforcement::Off { known: view.rights_taken()? }
+            AclEnforcement::Off { known: view.revocation_index()? }
         };
-        *lock(&self.guarding) = guarding;
+        *lock(&self.acl_enforcement) = guarding;
         self.clock.read(view)
     }
 
-    pub(super) fn guarding(&self) -> AclEnforcement {
-        *lock(&self.guarding)
+    pub(super) fn acl_enforcement(&self) -> AclEnforcement {
+        *lock(&self.acl_enforcement)
     }
 }

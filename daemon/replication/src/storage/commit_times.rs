@@ -7,20 +7,20 @@ use std::sync::Mutex;
 use std::time::SystemTime;
 
 /// The number of recorded periods. A trace reads them as soon as its entry is applied.
-const MOMENTS_MAX: usize = 4096;
+const PERIODS_MAX: usize = 4096;
 
 /// The periods in which entries were processed. Each period covers all entries up to an index.
 #[derive(Debug, Default)]
-pub(super) struct Moments(Mutex<CommitTimes>);
+pub(super) struct EntryTimes(Mutex<CommitTimes>);
 
 #[derive(Debug, Default)]
 struct CommitTimes {
-    moments: VecDeque<(u64, SystemTime, SystemTime)>,
+    periods: VecDeque<(u64, SystemTime, SystemTime)>,
     /// The last index whose period was already discarded.
-    forgotten: u64,
+    discarded_upto: u64,
 }
 
-impl Moments {
+impl EntryTimes {
     /// Returns the current time if tracing is on.
     pub(super) fn begin() -> Option<SystemTime> {
         trace::is_on().then(SystemTime::now)
@@ -31,25 +31,25 @@ impl Moments {
         let Some(began) = began else { return };
         let mut kept = lock(&self.0);
         // Entries are applied again if they did not fit the disk. Their callers were answered the first time.
-        if kept.moments.back().is_some_and(|(known, ..)| *known >= upto) {
+        if kept.periods.back().is_some_and(|(known, ..)| *known >= upto) {
             return;
         }
-        kept.moments.push_back((upto, began, SystemTime::now()));
-        if kept.moments.len() > MOMENTS_MAX
-            && let Some((upto, ..)) = kept.moments.pop_front()
+        kept.periods.push_back((upto, began, SystemTime::now()));
+        if kept.periods.len() > PERIODS_MAX
+            && let Some((upto, ..)) = kept.periods.pop_front()
         {
-            kept.forgotten = upto;
+            kept.discarded_upto = upto;
         }
     }
 
     /// Returns the period in which this entry was processed, if it is known.
-    pub(super) fn of(&self, index: u64) -> Option<(SystemTime, SystemTime)> {
+    pub(super) fn period_of(&self, index: u64) -> Option<(SystemTime, SystemTime)> {
         let kept = lock(&self.0);
-        if index <= kept.forgotten {
+        if index <= kept.discarded_upto {
             return None;
         }
-        let at = kept.moments.partition_point(|(upto, ..)| *upto < index);
-        kept.moments.get(at).map(|(_, began, ended)| (*began, *ended))
+        let at = kept.periods.partition_point(|(upto, ..)| *upto < index);
+        kept.periods.get(at).map(|(_, began, ended)| (*began, *ended))
     }
 }
 
@@ -58,19 +58,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_of_the_first_moment_that_reaches_it_and_old_ones_are_forgotten() {
-        let moments = Moments::default();
+    fn an_entry_belongs_to_the_first_period_that_covers_it_and_old_periods_are_discarded() {
+        let times = EntryTimes::default();
         let at = |n| SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(n);
-        let last = u64::try_from(MOMENTS_MAX).unwrap() + 1;
-        (1..=last).for_each(|n| moments.end(n * 10, Some(at(n))));
+        let last = u64::try_from(PERIODS_MAX).unwrap() + 1;
+        (1..=last).for_each(|n| times.end(n * 10, Some(at(n))));
         for (index, began) in
             [(10, None), (11, Some(at(2))), (20, Some(at(2))), (21, Some(at(3))), (last * 10 + 1, None)]
         {
-            assert_eq!(moments.of(index).map(|(began, _)| began), began, "{index}");
+            assert_eq!(times.period_of(index).map(|(began, _)| began), began, "{index}");
         }
-        moments.end(last * 10 - 5, Some(at(1)));
-        assert_eq!(moments.of(last * 10 - 5).map(|(began, _)| began), Some(at(last)), "it is applied again");
-        moments.end(99_999_999, None);
-        assert_eq!(moments.of(99_999_999), None, "nobody asks");
+        times.end(last * 10 - 5, Some(at(1)));
+        assert_eq!(times.period_of(last * 10 - 5).map(|(began, _)| began), Some(at(last)), "it is applied again");
+        times.end(99_999_999, None);
+        assert_eq!(times.period_of(99_999_999), None, "nobody asks");
     }
 }

@@ -64,7 +64,7 @@ pub enum EnvError {
 
 const TABLES_MAX: u32 = 64;
 /// How long an environment may take to close before it is opened again.
-const CLOSING_MAX: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// LMDB's file for locks and readers.
 const LOCK: &str = "lock.mdb";
 
@@ -74,7 +74,7 @@ pub(super) fn open(path: &Path, options: &EnvOptions) -> Result<Env<WithoutTls>,
     durable::private_dir(path).map_err(|source| EnvError::MakeDir { path: path.into(), source })?;
     // The threads of a state that was dropped may still be about to close it.
     if let Some(closing) = path.canonicalize().ok().and_then(heed::env_closing_event) {
-        closing.wait_timeout(CLOSING_MAX);
+        closing.wait_timeout(CLOSE_TIMEOUT);
     }
     let memory = if options.durable { None } else { Some(link_lock_to_memory(path)?) };
     let mut how = EnvOpenOptions::new().read_txn_without_tls();

@@ -48,14 +48,14 @@ impl Fence {
     }
 
     /// Fences this node at once, then writes the file. If that fails, the node is still fenced until it restarts.
-    pub fn put_up(&self, why: &str) -> Result<(), DurableError> {
+    pub fn raise(&self, why: &str) -> Result<(), DurableError> {
         *self.reason() = Some(why.to_owned());
         self.up.store(true, Ordering::SeqCst);
         durable::write(&self.path, why.as_bytes())
     }
 
     /// Removes the fence, first on disk. In the other order, an unexpected fence could come back after a restart.
-    pub fn take_down(&self) -> Result<(), DurableError> {
+    pub fn clear(&self) -> Result<(), DurableError> {
         durable::remove(&self.path)?;
         self.up.store(false, Ordering::SeqCst);
         *self.reason() = None;
@@ -68,17 +68,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fence_is_there_after_a_restart_until_it_is_taken_down() {
+    fn a_fence_survives_restarts_until_it_is_cleared() {
         let dir = tempfile::tempdir().unwrap();
         let fence = Fence::open(dir.path()).unwrap();
         assert_eq!((fence.why(), fence.is_up()), (None, false));
-        fence.put_up("another state").unwrap();
+        fence.raise("another state").unwrap();
         assert!(fence.is_up());
         let again = Fence::open(dir.path()).unwrap();
         assert_eq!(again.why().as_deref(), Some("another state"));
-        again.take_down().unwrap();
+        again.clear().unwrap();
         assert!(!again.is_up());
         assert_eq!(Fence::open(dir.path()).unwrap().why(), None);
-        again.take_down().unwrap();
+        again.clear().unwrap();
     }
 }

@@ -20,9 +20,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The number of attempts that write less each time, so they follow without a pause.
-const SMALLER_MAX: u32 = 10;
+const SHRINK_ATTEMPTS_MAX: u32 = 10;
 /// Pause between two later attempts.
-const PAUSE: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 200 });
+const RETRY_DELAY: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 200 });
 /// A disk on which a file cannot grow by this much is full.
 const PROBE_BYTES: usize = 1 << 20;
 
@@ -31,19 +31,19 @@ const PROBE_BYTES: usize = 1 << 20;
 pub(super) struct FullDisk {
     /// The directory of the state.
     dir: PathBuf,
-    is_awaited: AtomicBool,
+    is_waiting: AtomicBool,
     /// Whether the state was closed. Locked during each write, so that none follows the mark of a clean stop.
     is_closed: Mutex<bool>,
 }
 
 impl FullDisk {
     pub(super) fn new(dir: PathBuf) -> FullDisk {
-        FullDisk { dir, is_awaited: AtomicBool::new(false), is_closed: Mutex::new(false) }
+        FullDisk { dir, is_waiting: AtomicBool::new(false), is_closed: Mutex::new(false) }
     }
 
     /// Returns whether a write waits for space.
-    pub(super) fn is_awaited(&self) -> bool {
-        self.is_awaited.load(Ordering::Relaxed)
+    pub(super) fn is_waiting(&self) -> bool {
+        self.is_waiting.load(Ordering::Relaxed)
     }
 
     /// Waits for the write that is in progress. All further writes fail.
@@ -84,10 +84,10 @@ impl FullDisk {
             had_room = !is_full;
             trim();
             failed += 1;
-            if failed > SMALLER_MAX {
-                std::thread::sleep(PAUSE);
+            if failed > SHRINK_ATTEMPTS_MAX {
+                std::thread::sleep(RETRY_DELAY);
             }
-            pulse.repeat();
+            pulse.record_retry();
             match self.unless_closed(|| write(failed)) {
                 // LMDB refuses all transactions after it could not write its first pages, which needs space on some file systems. The
                 // state is not damaged, so the error about the disk is returned.
@@ -95,7 +95,7 @@ impl FullDisk {
                 again => written = again,
             }
         }
-        self.note_room();
+        self.clear_waiting();
         written
     }
 
@@ -106,32 +106,32 @@ impl FullDisk {
             && !is_read_only(error)
             && self.has_caused(error)
         {
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RETRY_DELAY);
             done = step();
         }
-        self.note_room();
+        self.clear_waiting();
         done
     }
 
-    /// Returns whether an error means that the disk is full or read-only. From the first such error until [`FullDisk::note_room`], the node reports it.
+    /// Returns whether an error means that the disk is full or read-only. From the first such error until [`FullDisk::clear_waiting`], the node reports it.
     pub(super) fn has_caused(&self, error: &(dyn Error + 'static)) -> bool {
         // LMDB reports a write that fitted only partly as an I/O error.
-        let is_full = is_full(error) || is_read_only(error) || (is_io_failure(error) && !self.has_room());
-        if is_full && !self.is_awaited.swap(true, Ordering::Relaxed) {
+        let is_full = is_full(error) || is_read_only(error) || (is_io_failure(error) && !self.has_space());
+        if is_full && !self.is_waiting.swap(true, Ordering::Relaxed) {
             tracing::error!(error = %chain(error), "the state waits for space on the disk");
         }
         is_full
     }
 
     /// Records that no write waits for space any more.
-    pub(super) fn note_room(&self) {
-        if self.is_awaited.swap(false, Ordering::Relaxed) {
+    pub(super) fn clear_waiting(&self) {
+        if self.is_waiting.swap(false, Ordering::Relaxed) {
             tracing::info!("the state does not wait for space on the disk any more");
         }
     }
 
     /// Returns whether a file can grow. The free space that the file system reports does not include quotas.
-    fn has_room(&self) -> bool {
+    fn has_space(&self) -> bool {
         let path = self.dir.join("probe.tmp");
         let opened = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&path);
         let written = opened.and_then(|mut file| file.write_all(&vec![1; PROBE_BYTES]));
@@ -141,7 +141,7 @@ impl FullDisk {
 }
 
 /// Returns the number of entries in an attempt: half as many after each failed one, because fewer entries change fewer pages.
-pub(super) fn fewer(entries: usize, failed: u32) -> usize {
+pub(super) fn entries_for_attempt(entries: usize, failed: u32) -> usize {
     entries.checked_shr(failed).unwrap_or_default().max(1)
 }
 
@@ -186,7 +186,7 @@ mod tests {
         let written = disk.write(&Pulse::new("test"), trim, |before| {
             assert_eq!((to_u64(count.get()), trimmed.get()), (before.into(), before));
             let error = errors.get(count.replace(count.get() + 1));
-            assert_eq!(disk.is_awaited(), count.get() > 1 && errors[0] == Errno::NOSPC, "attempt {}", count.get());
+            assert_eq!(disk.is_waiting(), count.get() > 1 && errors[0] == Errno::NOSPC, "attempt {}", count.get());
             error.map_or(Ok(()), |errno| Err(failed(*errno)))
         });
         (written, count.get())
@@ -197,11 +197,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let disk = FullDisk::new(dir.path().to_owned());
         let (written, count) = attempts(&disk, &[Errno::NOSPC, Errno::DQUOT, Errno::NOSPC]);
-        assert!(written.is_ok() && count == 4 && !disk.is_awaited(), "{written:?} after {count} attempts");
+        assert!(written.is_ok() && count == 4 && !disk.is_waiting(), "{written:?} after {count} attempts");
     }
 
     #[test]
-    fn an_io_error_beside_free_space_is_returned_the_second_time() {
+    fn an_io_error_on_a_disk_with_space_is_retried_only_once() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FullDisk::new(dir.path().to_owned());
         let (written, count) = attempts(&disk, &[Errno::IO; 5]);

@@ -39,12 +39,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-const TRUST: &str = "TRUST";
+const TRUST_FILE: &str = "TRUST";
 const READ_STATE: &str = "read the state in";
 /// Space in the map beyond the limit of the state. The leader accepts no more writes when the state reaches its limit. Entries that are in
 /// the log by then must still be applied on every node, also where the file has more free pages or the limit is lower. A restore briefly
 /// holds both the old and the new content.
-const MAP_BYTES_BEYOND: usize = 1 << 30;
+const MAP_HEADROOM_BYTES: usize = 1 << 30;
 
 /// The reason why the environment of the state cannot be opened or replaced.
 #[derive(Debug, thiserror::Error)]
@@ -104,7 +104,7 @@ pub(super) fn is_damage(error: &StateError) -> bool {
         | StateError::Table { source, .. }
         | StateError::Commit { source } => env::is_damage(source),
         StateError::Damaged { .. } => true,
-        StateError::Record { .. } | StateError::Format { .. } => !error.is_of_a_newer_version(),
+        StateError::Record { .. } | StateError::Format { .. } => !error.needs_newer_binary(),
         StateError::Command { .. }
         | StateError::UnknownTable { .. }
         | StateError::Order { .. }
@@ -122,7 +122,7 @@ fn is_bad_sector(error: &io::Error) -> bool {
 /// Makes the next start rebuild the state in `dir` if this process gets SIGBUS or SIGSEGV. Otherwise that start would read the same page.
 pub fn distrust_after_memory_fault(dir: &Path) {
     // A path with a null byte cannot be opened either.
-    if let Ok(path) = CString::new(dir.join(TRUST).as_os_str().as_bytes()) {
+    if let Ok(path) = CString::new(dir.join(TRUST_FILE).as_os_str().as_bytes()) {
         env::remove_at_memory_fault(path);
     }
 }
@@ -164,7 +164,7 @@ impl Generation {
 pub(super) struct Generations {
     dir: PathBuf,
     options: EnvOptions,
-    witnesses: Vec<Arc<OwnedFd>>,
+    held_fds: Vec<Arc<OwnedFd>>,
     /// The reason why the data that this process wrote is no longer trusted, if there is one.
     distrusted: Arc<OnceLock<String>>,
     full_disk: Arc<FullDisk>,
@@ -172,7 +172,7 @@ pub(super) struct Generations {
 
 /// The reason why an existing state was not used.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Distrust {
+pub(super) enum DistrustReason {
     /// There was no state.
     Absent,
     /// It was not closed cleanly, and it was written during another boot or mount, or is a copy.
@@ -183,7 +183,7 @@ pub(super) enum Distrust {
 
 /// The generation that the `TRUST` file names.
 #[derive(Debug, Clone, Copy)]
-struct Trusted {
+struct TrustRecord {
     number: u64,
     /// `None`: a version without checksums has used it last. Such a version writes the file anew when it opens the state.
     seal: Option<Seal>,
@@ -208,10 +208,10 @@ impl Mount {
     }
 
     /// Whether the file system was mounted without a break since `written` was recorded, so that the content is still as it was written.
-    /// `witnessed` means that a descriptor of the directory was kept open since then.
-    fn is_same(&self, written: &str, witnessed: bool) -> bool {
+    /// `held_open` means that a descriptor of the directory was kept open since then.
+    fn is_same(&self, written: &str, held_open: bool) -> bool {
         let same_disk = written.strip_prefix(&self.disk).is_some_and(|mount| mount.starts_with(' '));
-        same_disk && (witnessed || (self.mount.is_some() && written == self.text()))
+        same_disk && (held_open || (self.mount.is_some() && written == self.text()))
     }
 }
 
@@ -227,25 +227,25 @@ impl Generations {
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir);
         made.map_err(failed("make directory", &dir))?;
         let full_disk = Arc::new(FullDisk::new(dir.clone()));
-        Ok(Generations { dir, options, witnesses: Vec::new(), distrusted: Arc::default(), full_disk })
+        Ok(Generations { dir, options, held_fds: Vec::new(), distrusted: Arc::default(), full_disk })
     }
 
     /// Adds the descriptors of the directory that were kept open since an earlier process of this node wrote there.
-    pub(super) fn with_witnesses(self, witnesses: Vec<Arc<OwnedFd>>) -> Generations {
-        Generations { witnesses, ..self }
+    pub(super) fn with_held_fds(self, held_fds: Vec<Arc<OwnedFd>>) -> Generations {
+        Generations { held_fds, ..self }
     }
 
     /// Whether one of the descriptors is of this directory. Then its file system was mounted without a break.
-    pub(super) fn is_witnessed(&self) -> Result<bool, GenerationError> {
+    pub(super) fn is_held_open(&self) -> Result<bool, GenerationError> {
         let here = rustix::fs::stat(&self.dir).map_err(|e| failed("stat", &self.dir)(e.into()))?;
-        Ok(self.witnesses.iter().any(|kept| {
+        Ok(self.held_fds.iter().any(|kept| {
             rustix::fs::fstat(kept).is_ok_and(|there| (there.st_dev, there.st_ino) == (here.st_dev, here.st_ino))
         }))
     }
 
     /// Opens the generation in use, if it can be trusted and is not damaged, and removes all others. Otherwise it removes no
     /// generation, because the caller does not know yet whether the state can be rebuilt.
-    pub(super) fn open(&self, metrics: &StorageMetrics) -> Result<Result<Generation, Distrust>, GenerationError> {
+    pub(super) fn open(&self, metrics: &StorageMetrics) -> Result<Result<Generation, DistrustReason>, GenerationError> {
         let trusted = match self.read_trust()? {
             Ok(trusted) => trusted,
             Err(why) => return Ok(Err(why)),
@@ -258,14 +258,14 @@ impl Generations {
                 generation.trim();
                 Ok(Ok(generation))
             }
-            Err(error) if error.is_damage() => Ok(Err(Distrust::Damaged(chain(&error)))),
+            Err(error) if error.is_damage() => Ok(Err(DistrustReason::Damaged(chain(&error)))),
             Err(error) => Err(error),
         }
     }
 
     /// Opens a generation, and compares it with its seal and with the checksum of its records.
-    fn open_checked(&self, trusted: Trusted, metrics: &StorageMetrics) -> Result<Generation, GenerationError> {
-        let Trusted { number, seal } = trusted;
+    fn open_checked(&self, trusted: TrustRecord, metrics: &StorageMetrics) -> Result<Generation, GenerationError> {
+        let TrustRecord { number, seal } = trusted;
         if let Some(seal @ Seal::File(_)) = seal {
             let path = data_file(&self.path(number));
             let found = Seal::of_file(&path, Some(metrics)).map_err(failed(READ_STATE, &path))?;
@@ -275,11 +275,11 @@ impl Generations {
         }
         // The records are checked after a clean stop as well, because the file may have been damaged when it was sealed.
         // A damaged page can end the process in many ways, and the next start must not read it again.
-        let path = self.dir.join(TRUST);
+        let path = self.dir.join(TRUST_FILE);
         durable::remove(&path).map_err(|source| failed("remove", &path)(io::Error::other(source)))?;
         let generation = self.open_dir(number)?;
         let store = generation.store();
-        let mut progress = metrics.recovering(env::file_bytes(store.env()));
+        let mut progress = metrics.begin_recovery(env::file_bytes(store.env()));
         let mut budget = ScanBudget::new(env::file_bytes(store.env()));
         let mut advance = |record: Record<'_>| {
             let bytes = to_u64(record.key.len() + record.value.len());
@@ -303,7 +303,7 @@ impl Generations {
     }
 
     /// Distrusts the state if a scan has found damage in this generation.
-    pub(super) fn note_damage(&self, generation: &Generation) {
+    pub(super) fn distrust_if_damaged(&self, generation: &Generation) {
         if let Some(why) = generation.store.damage() {
             self.distrust(why);
         }
@@ -315,7 +315,7 @@ impl Generations {
             return;
         }
         tracing::error!(%why, "the state may be damaged; it is rebuilt at the next start");
-        if let Err(error) = durable::remove(&self.dir.join(TRUST)) {
+        if let Err(error) = durable::remove(&self.dir.join(TRUST_FILE)) {
             let error = chain(&error);
             tracing::error!(
                 error,
@@ -335,7 +335,7 @@ impl Generations {
     }
 
     /// Creates an empty generation, which is not trusted yet.
-    pub(super) fn fresh(&self, above: Option<&Generation>) -> Result<Generation, GenerationError> {
+    pub(super) fn create_empty(&self, above: Option<&Generation>) -> Result<Generation, GenerationError> {
         let number = above.map_or(1, |g| g.number + 1);
         let path = self.path(number);
         if path.exists() {
@@ -358,7 +358,7 @@ impl Generations {
     /// Syncs the state after the last write, so that it survives a stop of the machine.
     pub(super) fn close(&self, generation: &Generation) -> Result<(), GenerationError> {
         self.full_disk.close();
-        self.note_damage(generation);
+        self.distrust_if_damaged(generation);
         self.sync(generation)?;
         let path = data_file(&generation.path);
         self.trust(generation, Seal::of_file(&path, None).map_err(failed(READ_STATE, &path))?)
@@ -403,42 +403,42 @@ impl Generations {
 
     fn open_dir(&self, number: u64) -> Result<Generation, GenerationError> {
         let path = self.path(number);
-        let map_bytes_max = self.options.map_bytes_max.saturating_mul(2).saturating_add(MAP_BYTES_BEYOND);
+        let map_bytes_max = self.options.map_bytes_max.saturating_mul(2).saturating_add(MAP_HEADROOM_BYTES);
         let env = env::open(&path, &EnvOptions { map_bytes_max, ..self.options });
         let store = Store::open(env.map_err(|source| GenerationError::Env { source })?);
         let store = store.map_err(|source| GenerationError::Tables { source })?;
         Ok(Generation { number, path, store, read_ahead: ReadAhead::default(), is_untrimmed: AtomicBool::new(false) })
     }
 
-    fn read_trust(&self) -> Result<Result<Trusted, Distrust>, GenerationError> {
-        let path = self.dir.join(TRUST);
+    fn read_trust(&self) -> Result<Result<TrustRecord, DistrustReason>, GenerationError> {
+        let path = self.dir.join(TRUST_FILE);
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Err(Distrust::Absent)),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Err(DistrustReason::Absent)),
             Err(e) if e.kind() == io::ErrorKind::InvalidData || is_bad_sector(&e) => {
-                return Ok(Err(Distrust::Damaged(chain(&failed("read", &path)(e)))));
+                return Ok(Err(DistrustReason::Damaged(chain(&failed("read", &path)(e)))));
             }
             Err(e) => return Err(failed("read", &path)(e)),
         };
         let field = |name: &str| text.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix('='));
         let number = field("generation").and_then(|n| n.parse().ok());
         let Some(number) = number.filter(|n| data_file(&self.path(*n)).exists()) else {
-            return Ok(Err(Distrust::Absent));
+            return Ok(Err(DistrustReason::Absent));
         };
         let written = field("place").unwrap_or_default();
         let is_same_file = field("file") == Some(file_id(&data_file(&self.path(number)))?.as_str());
-        let here = is_same_file && place(&self.dir)?.is_same(written, self.is_witnessed()?);
+        let here = is_same_file && mount_of(&self.dir)?.is_same(written, self.is_held_open()?);
         let clean = field("clean") == Some("yes");
         let seal = field("checksum").map(Seal::parse);
-        Ok(if here || clean { Ok(Trusted { number, seal }) } else { Err(Distrust::Unclean) })
+        Ok(if here || clean { Ok(TrustRecord { number, seal }) } else { Err(DistrustReason::Unclean) })
     }
 
     fn trust(&self, generation: &Generation, seal: Seal) -> Result<(), GenerationError> {
         if self.distrusted().is_some() {
             return Ok(());
         }
-        let path = self.dir.join(TRUST);
-        let place = place(&self.dir)?.text();
+        let path = self.dir.join(TRUST_FILE);
+        let place = mount_of(&self.dir)?.text();
         let clean = if seal == Seal::Records { "no" } else { "yes" };
         let checksum = seal.text();
         let file = file_id(&data_file(&generation.path))?;
@@ -471,7 +471,7 @@ fn file_id(path: &Path) -> Result<String, GenerationError> {
     Ok(format!("{} born {}.{:09}", stat.stx_ino, stat.stx_btime.tv_sec, stat.stx_btime.tv_nsec))
 }
 
-fn place(dir: &Path) -> Result<Mount, GenerationError> {
+fn mount_of(dir: &Path) -> Result<Mount, GenerationError> {
     const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
     // STATX_MNT_ID_UNIQUE (Linux 6.8) returns a mount id that is not reused after an unmount. Older kernels ignore the bit and return an id
     // that the next mount may get.

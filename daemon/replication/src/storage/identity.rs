@@ -10,7 +10,7 @@ pub struct Identity {
     pub node_id: u64,
     pub name: String,
     /// Whether this node formed the cluster. Then an empty log means that forming was interrupted, and not that a leader will send entries.
-    pub former: bool,
+    pub is_founder: bool,
     /// Identifies the last recovery of the cluster that this node knows, see [`konsul_api::epoch`].
     pub epoch: u32,
 }
@@ -21,7 +21,7 @@ impl Identity {
             out.raw(&self.cluster_id);
             out.u64(self.node_id);
             out.str(&self.name);
-            out.bool(self.former);
+            out.bool(self.is_founder);
             out.u64(u64::from(self.epoch));
         })
     }
@@ -32,7 +32,7 @@ impl Identity {
                 cluster_id: from.array("cluster id")?,
                 node_id: from.u64("node id")?,
                 name: from.str("node name")?.to_owned(),
-                former: from.bool("former")?,
+                is_founder: from.bool("former")?,
                 // The first version had no epoch.
                 epoch: if from.rest().is_empty() { 0 } else { from.u32("epoch")? },
             })

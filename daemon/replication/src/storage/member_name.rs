@@ -19,5 +19,5 @@ pub fn member_identity(data_dir: &Path) -> Option<Identity> {
     if !dir.join("lock.mdb").exists() && data.uid() != rustix::process::geteuid().as_raw() {
         return None;
     }
-    log::identity_beside(&dir)
+    log::peek_identity(&dir)
 }

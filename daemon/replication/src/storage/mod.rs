@@ -29,19 +29,19 @@ mod space;
 mod state_machine;
 mod waiting_node;
 
-pub use check_point::Taken;
+pub use check_point::IndexedDigest;
 pub use cluster_clock::{ClusterClock, ClusterTime};
 pub use cluster_facts::AclEnforcement;
 pub use env::{EnvError, EnvOptions, FileUse};
 pub use fence::Fence;
 pub use generation::distrust_after_memory_fault;
 pub use identity::Identity;
-pub use log::{LogReader, LogStore, Patience};
+pub use log::{ElectionGrace, LogReader, LogStore};
 pub use member_name::{member_identity, member_name};
 pub use newer_version::needs_newer;
 pub use offline_recovery::{
-    LookError, OfflineNode, leave_behind, left_behind, look, note_put_back, put_back, return_from_behind,
-    set_aside_if_due, set_aside_later,
+    InspectError, OfflineNode, clear_left_behind, disk_rollback, inspect_node, left_behind, mark_disk_rollback,
+    mark_left_behind, set_aside_if_due, set_aside_later,
 };
 pub use open_error::OpenError;
 pub use page_size::{PAGE_BYTES, PageSizeError, check_page_size};
@@ -49,9 +49,9 @@ pub use recovery::{Report, Storage, StorageConfig};
 pub use scratch::{Scratch, ScratchError};
 pub use session_times::{SessionQueue, SessionTimes};
 pub use snapshot_file::SnapshotFile;
-pub use space::{Files, Space, SpaceConfig};
+pub use space::{Space, SpaceConfig, StorageUsage};
 pub use state_machine::{SnapshotBuilder, StateMachine, StateStore, position_of};
-pub use waiting_node::without_storage;
+pub use waiting_node::discard_unused_storage;
 
 #[cfg(test)]
 mod tests;

@@ -9,8 +9,8 @@ use std::error::Error;
 /// Returns the error chain if a newer version would understand the data. Then nothing is wrong with the data.
 pub fn needs_newer(error: &(dyn Error + 'static)) -> Option<String> {
     let is_newer = |error: &&(dyn Error + 'static)| {
-        error.downcast_ref::<StateError>().is_some_and(StateError::is_of_a_newer_version)
-            || error.downcast_ref::<OpenError>().is_some_and(OpenError::is_of_a_newer_program)
+        error.downcast_ref::<StateError>().is_some_and(StateError::needs_newer_binary)
+            || error.downcast_ref::<OpenError>().is_some_and(OpenError::needs_newer_binary)
     };
     causes(error).find(is_newer).map(chain)
 }

@@ -45,7 +45,7 @@ pub struct OfflineNode {
 
 /// The reason why the data of a node could not be inspected.
 #[derive(Debug, thiserror::Error)]
-pub enum LookError {
+pub enum InspectError {
     #[error("{path} contains no log of a node; is it the data directory (`storage.data_dir`)?")]
     NoNode { path: PathBuf },
     #[error("look at {path}")]
@@ -57,17 +57,17 @@ pub enum LookError {
 }
 
 /// Reads every record of the log, and the snapshots. The node must not run.
-pub fn look(data_dir: &Path) -> Result<OfflineNode, LookError> {
+pub fn inspect_node(data_dir: &Path) -> Result<OfflineNode, InspectError> {
     let path = data_dir.join("raft");
-    if !log::is_there(&path) {
-        return Err(LookError::NoNode { path: data_dir.to_owned() });
+    if !log::exists(&path) {
+        return Err(InspectError::NoNode { path: data_dir.to_owned() });
     }
-    let failed = |source| LookError::Open { path: data_dir.to_owned(), source };
+    let failed = |source| InspectError::Open { path: data_dir.to_owned(), source };
     let _lock = recovery::lock(data_dir).map_err(failed)?;
     // Both read large files completely.
     let (found, sound) = std::thread::scope(|scope| {
-        let snapshots = scope.spawn(|| sound_snapshot(data_dir));
-        (log::look(&path), snapshots.join())
+        let snapshots = scope.spawn(|| intact_snapshot(data_dir));
+        (log::inspect(&path), snapshots.join())
     });
     let (snapshots, mut damage) = sound.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     let found = match found {
@@ -109,7 +109,7 @@ pub fn look(data_dir: &Path) -> Result<OfflineNode, LookError> {
 }
 
 /// Returns the metadata of the newest undamaged snapshot, or the reason why the snapshots cannot be listed.
-fn sound_snapshot(data_dir: &Path) -> (Option<SnapshotMeta>, Option<String>) {
+fn intact_snapshot(data_dir: &Path) -> (Option<SnapshotMeta>, Option<String>) {
     let dir = data_dir.join("snap");
     if !dir.is_dir() {
         return (None, None);
@@ -155,14 +155,14 @@ impl Storage {
         let entry = Entry { log_id: entry_id, payload: EntryPayload::Membership(alone) };
         self.log.append([entry], IOFlushed::noop()).await?;
         // The identity follows the entry in the writer's queue. So when it is durable, the entry is as well.
-        let identity = Identity { epoch, former: false, ..identity };
+        let identity = Identity { epoch, is_founder: false, ..identity };
         self.become_member(identity).await?;
         Ok(entry_id)
     }
 
     /// Makes `store`, whose last entry has this term and index, the first state of a node that is the only member of its cluster. The
     /// storage must be new. Everything is durable when this returns.
-    pub async fn begin_with(
+    pub async fn bootstrap_from(
         &mut self,
         store: &Store,
         identity: Identity,
@@ -193,15 +193,15 @@ impl Storage {
 }
 
 /// The file that keeps a node from starting after its cluster continued without it.
-const LEFT_BEHIND: &str = "LEFT_BEHIND";
+const LEFT_BEHIND_MARKER: &str = "LEFT_BEHIND";
 
 /// Returns the reason why the node of this data directory must not start, if there is one.
 pub fn left_behind(data_dir: &Path) -> io::Result<Option<String>> {
-    read_note(&data_dir.join(LEFT_BEHIND))
+    read_marker(&data_dir.join(LEFT_BEHIND_MARKER))
 }
 
 /// Returns `None` if the file does not exist.
-fn read_note(path: &Path) -> io::Result<Option<String>> {
+fn read_marker(path: &Path) -> io::Result<Option<String>> {
     match std::fs::read_to_string(path) {
         Ok(text) => Ok(Some(text.trim().to_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -210,36 +210,36 @@ fn read_note(path: &Path) -> io::Result<Option<String>> {
 }
 
 /// Keeps the node of this data directory from starting again.
-pub fn leave_behind(data_dir: &Path, why: &str) -> Result<(), DurableError> {
-    durable::write(&data_dir.join(LEFT_BEHIND), why.as_bytes())
+pub fn mark_left_behind(data_dir: &Path, why: &str) -> Result<(), DurableError> {
+    durable::write(&data_dir.join(LEFT_BEHIND_MARKER), why.as_bytes())
 }
 
 /// Lets the node of this data directory start again.
-pub fn return_from_behind(data_dir: &Path) -> Result<(), DurableError> {
-    durable::remove(&data_dir.join(LEFT_BEHIND)).map(drop)
+pub fn clear_left_behind(data_dir: &Path) -> Result<(), DurableError> {
+    durable::remove(&data_dir.join(LEFT_BEHIND_MARKER)).map(drop)
 }
 
 /// The file that records that the disk of this node was restored to an older state.
-const PUT_BACK: &str = "PUT_BACK";
+const ROLLBACK_MARKER: &str = "PUT_BACK";
 
 /// Records that the disk of this node was restored to an older state, so that the node knows it after a restart as well.
-pub fn note_put_back(data_dir: &Path, how: &str) -> Result<(), DurableError> {
-    durable::write(&data_dir.join(PUT_BACK), how.as_bytes())
+pub fn mark_disk_rollback(data_dir: &Path, how: &str) -> Result<(), DurableError> {
+    durable::write(&data_dir.join(ROLLBACK_MARKER), how.as_bytes())
 }
 
 /// Returns how it was detected that the disk of this node was restored to an older state, if it was.
-pub fn put_back(data_dir: &Path) -> io::Result<Option<String>> {
-    read_note(&data_dir.join(PUT_BACK))
+pub fn disk_rollback(data_dir: &Path) -> io::Result<Option<String>> {
+    read_marker(&data_dir.join(ROLLBACK_MARKER))
 }
 
 /// The file that makes the next start set the data of this node aside, because its cluster cannot use it.
-const SET_ASIDE: &str = "SET_ASIDE";
+const SET_ASIDE_MARKER: &str = "SET_ASIDE";
 /// The certificates that the cluster issued to this node. They name its id, which is lost with its data.
-const IDENTITY: &str = "tls";
+const TLS_DIR: &str = "tls";
 
 /// Makes the next start set the data of this node aside.
 pub fn set_aside_later(data_dir: &Path, why: &str) -> Result<(), DurableError> {
-    durable::write(&data_dir.join(SET_ASIDE), why.as_bytes())
+    durable::write(&data_dir.join(SET_ASIDE_MARKER), why.as_bytes())
 }
 
 /// Moves the data of this node into a directory with this name, if that was requested. Returns its path and the reason.
@@ -248,11 +248,11 @@ pub fn set_aside_if_due(config: &StorageConfig, name: &str) -> Result<Option<(Pa
         let path = path.to_owned();
         move |source| OpenError::File { op, path, source }
     };
-    let order = config.data_dir.join(SET_ASIDE);
-    let Some(why) = read_note(&order).map_err(failed("read", &order))? else { return Ok(None) };
+    let order = config.data_dir.join(SET_ASIDE_MARKER);
+    let Some(why) = read_marker(&order).map_err(failed("read", &order))? else { return Ok(None) };
     let _lock = recovery::lock(&config.data_dir)?;
     let aside = Storage::quarantine(config, name)?;
-    for part in [IDENTITY, PUT_BACK] {
+    for part in [TLS_DIR, ROLLBACK_MARKER] {
         let from = config.data_dir.join(part);
         if from.exists() {
             std::fs::rename(&from, aside.join(part)).map_err(failed("move aside", &from))?;

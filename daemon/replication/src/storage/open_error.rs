@@ -74,7 +74,7 @@ pub enum OpenError {
 
 impl OpenError {
     /// Whether the only problem is that this binary is too old for the data.
-    pub fn is_of_a_newer_program(&self) -> bool {
+    pub fn needs_newer_binary(&self) -> bool {
         match self {
             OpenError::Newer { .. } | OpenError::Segments { source: konsul_log::OpenError::Newer { .. }, .. } => true,
             OpenError::Format { found, known } => found > known,

@@ -7,11 +7,11 @@
 use super::check_point::CheckPoints;
 use super::env::EnvOptions;
 use super::fence::{FENCED, Fence};
-use super::generation::{Distrust, Generation, Generations, is_damage};
+use super::generation::{DistrustReason, Generation, Generations, is_damage};
 use super::identity::Identity;
 use super::log::{self, LogConfig, LogStore};
 use super::open_error::{OpenError, failed};
-use super::snapshot::{self, SnapshotDir, SnapshotError, Verified};
+use super::snapshot::{self, SnapshotDir, SnapshotError, VerifiedSnapshot};
 use super::state_machine::{StateMachine, StateStore, position_of};
 use crate::durable;
 use crate::metrics::StorageMetrics;
@@ -41,7 +41,7 @@ pub struct StorageConfig {
     /// Upper bound of the entries in one replication message, in bytes.
     pub payload_bytes_max: usize,
     /// Descriptors of the state's directory that an earlier process of this node opened and the service manager kept open.
-    pub witnesses: Vec<Arc<OwnedFd>>,
+    pub held_fds: Vec<Arc<OwnedFd>>,
 }
 
 /// The findings of a start, for the journal, the metrics and the health report.
@@ -63,7 +63,7 @@ pub struct Storage {
     pub report: Report,
     pub fence: Fence,
     /// The directory of the state, if no descriptor of it was kept open.
-    unwitnessed: Option<PathBuf>,
+    dir_to_hold: Option<PathBuf>,
     /// Held while the process lives, because two daemons with one directory would destroy it.
     _locks: [File; 2],
 }
@@ -84,21 +84,21 @@ impl Storage {
         let state_failed = |source| OpenError::State { source };
         let generations = Generations::new(config.state_dir.clone(), options).map_err(state_failed)?;
         let state_lock = lock_state(&config.state_dir)?;
-        let generations = generations.with_witnesses(config.witnesses.clone());
-        let unwitnessed = (!generations.is_witnessed().map_err(state_failed)?).then(|| config.state_dir.clone());
+        let generations = generations.with_held_fds(config.held_fds.clone());
+        let dir_to_hold = (!generations.is_held_open().map_err(state_failed)?).then(|| config.state_dir.clone());
         let opened = generations.full_disk().wait(|| generations.open(metrics)).map_err(state_failed)?;
 
-        let (generation, newest) = match opened.and_then(readable) {
+        let (generation, newest) = match opened.and_then(check_readable) {
             // The state is complete, so the snapshots are verified later and do not delay the start.
-            Ok(generation) => (generation, unverified(&snapshots)?),
+            Ok(generation) => (generation, peek_snapshot(&snapshots)?),
             Err(why) => {
-                let newest = verified(&snapshots, &mut report, metrics)?;
+                let newest = verified_snapshot(&snapshots, &mut report, metrics)?;
                 check_no_gap(config, &log.purged, newest.as_ref())?;
-                if why != Distrust::Absent || log.purged.is_some() || newest.is_some() {
-                    report.rebuilt = Some(distrust_in_words(&why));
+                if why != DistrustReason::Absent || log.purged.is_some() || newest.is_some() {
+                    report.rebuilt = Some(describe_distrust(&why));
                 }
                 generations.remove_others(None).map_err(state_failed)?;
-                let empty = || generations.adopt(generations.fresh(None)?);
+                let empty = || generations.adopt(generations.create_empty(None)?);
                 (generations.full_disk().wait(empty).map_err(state_failed)?, newest)
             }
         };
@@ -106,12 +106,12 @@ impl Storage {
         let check_points = check_points.map_err(failed("start the digest thread of", &config.data_dir))?;
         let state = StateStore::new(generation, generations, snapshots, newest, watches, check_points, metrics.clone());
         state.view().and_then(|view| state.read_facts(&view)).map_err(|source| OpenError::Position { source })?;
-        secure_unlogged(&state, log.last)?;
+        snapshot_unlogged(&state, log.last)?;
         let state =
             StateMachine::start(Arc::new(state)).map_err(failed("start the apply thread of", &config.data_dir))?;
         let identity = log.identity;
         let fence = Fence::open(&config.data_dir).map_err(failed("look for a fence in", &config.data_dir))?;
-        Ok(Storage { log: log.store, state, identity, report, fence, unwitnessed, _locks: [lock, state_lock] })
+        Ok(Storage { log: log.store, state, identity, report, fence, dir_to_hold, _locks: [lock, state_lock] })
     }
 
     /// Verifies the snapshot that is offered to followers, and sets damaged ones aside. Returns `false` if a new one has to be built. Until
@@ -134,8 +134,8 @@ impl Storage {
 
     /// Opens the directory of the state, so that the descriptor can be kept for the next process. Returns `None` if one is kept already.
     /// While the descriptor is open, the file system stays mounted.
-    pub fn unwitnessed(&self) -> Option<io::Result<OwnedFd>> {
-        self.unwitnessed.as_ref().map(|dir| File::open(dir).map(OwnedFd::from))
+    pub fn dir_to_hold(&self) -> Option<io::Result<OwnedFd>> {
+        self.dir_to_hold.as_ref().map(|dir| File::open(dir).map(OwnedFd::from))
     }
 
     /// Whether nothing was ever written to the log.
@@ -174,7 +174,7 @@ impl StorageConfig {
     fn log(&self) -> LogConfig {
         LogConfig {
             path: self.data_dir.join("raft"),
-            ahead_bytes: self.prezero_bytes,
+            prealloc_bytes: self.prezero_bytes,
             tail_bytes_max: self.tail_bytes_max,
             payload_bytes_max: self.payload_bytes_max,
         }
@@ -186,7 +186,7 @@ pub(super) fn lock(data_dir: &Path) -> Result<File, OpenError> {
     // Other users must not be able to open the file: a process that can open it can also lock it, which would keep this node from starting.
     let opened = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&path);
     let file = opened.map_err(failed("open", &path))?;
-    durable::keep_private(&path, 0o600).map_err(failed("restrict", &path))?;
+    durable::restrict_mode(&path, 0o600).map_err(failed("restrict", &path))?;
     match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(OpenError::InUse { path: data_dir.to_owned() }),
@@ -204,28 +204,28 @@ fn lock_state(dir: &Path) -> Result<File, OpenError> {
     }
 }
 
-fn distrust_in_words(why: &Distrust) -> String {
+fn describe_distrust(why: &DistrustReason) -> String {
     match why {
-        Distrust::Absent => "no usable state exists".to_owned(),
-        Distrust::Unclean => {
+        DistrustReason::Absent => "no usable state exists".to_owned(),
+        DistrustReason::Unclean => {
             "the host stopped, the file system was mounted again, or the files were copied, without a clean \
                               shutdown"
                 .to_owned()
         }
-        Distrust::Damaged(why) => format!("it is damaged: {why}"),
+        DistrustReason::Damaged(why) => format!("it is damaged: {why}"),
     }
 }
 
 /// Returns a damage error if the position of the state in the log cannot be read. Without the position the state is useless.
-fn readable(generation: Generation) -> Result<Generation, Distrust> {
+fn check_readable(generation: Generation) -> Result<Generation, DistrustReason> {
     match generation.store().view().and_then(|view| position_of(&view)) {
-        Err(error) if is_damage(&error) => Err(Distrust::Damaged(chain(&error))),
+        Err(error) if is_damage(&error) => Err(DistrustReason::Damaged(chain(&error))),
         // Any other error is returned by a later step of the start, which reads the state again.
         Ok(_) | Err(_) => Ok(generation),
     }
 }
 
-fn unverified(snapshots: &SnapshotDir) -> Result<Option<Verified>, OpenError> {
+fn peek_snapshot(snapshots: &SnapshotDir) -> Result<Option<VerifiedSnapshot>, OpenError> {
     let list = snapshots.list().map_err(|source| OpenError::Snapshots { source })?;
     for path in list {
         // Only the header and the trailer are read here; `check_snapshots` verifies the content in the background. A follower that needs
@@ -238,11 +238,11 @@ fn unverified(snapshots: &SnapshotDir) -> Result<Option<Verified>, OpenError> {
     Ok(None)
 }
 
-fn verified(
+fn verified_snapshot(
     snapshots: &SnapshotDir,
     report: &mut Report,
     metrics: &StorageMetrics,
-) -> Result<Option<Verified>, OpenError> {
+) -> Result<Option<VerifiedSnapshot>, OpenError> {
     let newest = snapshots.newest(Some(metrics), |error| {
         let message_id = events::SNAPSHOT_DAMAGED;
         tracing::error!(message_id, %error, "a damaged snapshot was moved aside; the previous one is used");
@@ -252,7 +252,11 @@ fn verified(
     newest.map_err(|source| OpenError::Snapshots { source })
 }
 
-fn check_no_gap(config: &StorageConfig, purged: &Option<LogId>, newest: Option<&Verified>) -> Result<(), OpenError> {
+fn check_no_gap(
+    config: &StorageConfig,
+    purged: &Option<LogId>,
+    newest: Option<&VerifiedSnapshot>,
+) -> Result<(), OpenError> {
     let purged = purged.map_or(0, |id| id.index);
     let snapshot = newest.and_then(|v| v.meta.last_log_id).map_or(0, |id| id.index);
     if purged > snapshot {
@@ -263,7 +267,7 @@ fn check_no_gap(config: &StorageConfig, purged: &Option<LogId>, newest: Option<&
 
 /// Saves entries that only the unsynced state holds in a snapshot. A leader may apply entries that a quorum of others holds before its own
 /// disk does. After a crash the state is then ahead of the log, and openraft lets the log begin after it.
-fn secure_unlogged(state: &StateStore, last: Option<LogId>) -> Result<(), OpenError> {
+fn snapshot_unlogged(state: &StateStore, last: Option<LogId>) -> Result<(), OpenError> {
     let (applied, membership) = state.position().map_err(|source| OpenError::Position { source })?;
     let covered = last.max(state.newest_snapshot().and_then(|v| v.meta.last_log_id));
     if applied <= covered {

@@ -38,7 +38,7 @@ pub struct Scratch {
 
 impl Scratch {
     /// Creates the state below `dir`, which must exist.
-    pub fn make(dir: &Path) -> Result<Scratch, ScratchError> {
+    pub fn create(dir: &Path) -> Result<Scratch, ScratchError> {
         let path = dir.join(format!("konsul-scratch-{}", uuid::Uuid::new_v4()));
         std::fs::create_dir(&path).map_err(|source| ScratchError::MakeDir { path: path.clone(), source })?;
         // From here on the directory is removed even if a later step fails.

@@ -21,7 +21,7 @@ impl Seal {
     pub(super) fn of_file(path: &Path, metrics: Option<&StorageMetrics>) -> io::Result<Seal> {
         let mut file = File::open(path)?;
         let bytes = file.metadata()?.len();
-        let mut progress = metrics.map(|metrics| metrics.recovering(bytes));
+        let mut progress = metrics.map(|metrics| metrics.begin_recovery(bytes));
         let mut buffer = vec![0; 1 << 20];
         let mut crc = 0;
         loop {

@@ -19,15 +19,15 @@ use std::time::Duration;
 type SessionId = [u8; 16];
 
 /// The interval after which the end of an expired session is proposed again, if the session still exists.
-const AGAIN: Duration = Duration::from_secs(5);
+const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The expiry times of all sessions. Only a leader keeps them.
 #[derive(Debug)]
 pub struct SessionTimes {
     clock: Clock,
     /// Read by the apply thread without the lock.
-    is_kept: AtomicBool,
-    kept: Mutex<Option<TermSessions>>,
+    is_tracking: AtomicBool,
+    tracked: Mutex<Option<TermSessions>>,
 }
 
 /// The data that a leader keeps.
@@ -42,7 +42,7 @@ struct TermSessions {
 
 impl SessionTimes {
     pub(super) fn start() -> SessionTimes {
-        SessionTimes { clock: Clock::start(), is_kept: AtomicBool::new(false), kept: Mutex::new(None) }
+        SessionTimes { clock: Clock::start(), is_tracking: AtomicBool::new(false), tracked: Mutex::new(None) }
     }
 
     /// Starts or resumes the expiry times when this node leads and a majority answers it. In the same term, the times continue where they
@@ -54,21 +54,21 @@ impl SessionTimes {
         view: impl FnOnce() -> Result<View, StateError>,
     ) -> Result<(), StateError> {
         let now = self.clock.now();
-        if let Some(kept) = self.kept().as_mut().filter(|kept| kept.term == term && kept.is_complete) {
-            kept.queue.go_on(now);
+        if let Some(kept) = self.tracked().as_mut().filter(|kept| kept.term == term && kept.is_complete) {
+            kept.queue.resume(now);
             return Ok(());
         }
-        *self.kept() =
+        *self.tracked() =
             Some(TermSessions { term, is_complete: false, queue: SessionQueue::default(), metrics: metrics.clone() });
         // From here on the apply thread reports created and ended sessions. The view contains what it applied before.
-        self.is_kept.store(true, Ordering::SeqCst);
+        self.is_tracking.store(true, Ordering::SeqCst);
         let view = view()?;
         let mut found = Vec::new();
         for session in view.sessions_after(None)? {
             let session = session?.value;
             found.push((session.id, session.ttl_ms));
         }
-        if let Some(kept) = self.kept().as_mut().filter(|kept| kept.term == term) {
+        if let Some(kept) = self.tracked().as_mut().filter(|kept| kept.term == term) {
             let now = self.clock.now();
             found.into_iter().for_each(|(id, ttl_ms)| kept.queue.add(id, ttl_ms, now));
             kept.is_complete = true;
@@ -79,24 +79,24 @@ impl SessionTimes {
     /// Stops the time when a majority no longer answers this node, because clients cannot renew sessions then.
     pub fn stop(&self) {
         let now = self.clock.now();
-        if let Some(kept) = self.kept().as_mut() {
+        if let Some(kept) = self.tracked().as_mut() {
             kept.queue.stop(now);
         }
     }
 
     /// Discards the times, because this node follows another leader.
     pub fn forget(&self) {
-        self.is_kept.store(false, Ordering::SeqCst);
-        *self.kept() = None;
+        self.is_tracking.store(false, Ordering::SeqCst);
+        *self.tracked() = None;
     }
 
     /// Adds and removes sessions. Only the apply thread calls this.
     pub(super) fn changed(&self, changes: &[SessionChange]) {
-        if changes.is_empty() || !self.is_kept.load(Ordering::SeqCst) {
+        if changes.is_empty() || !self.is_tracking.load(Ordering::SeqCst) {
             return;
         }
         let now = self.clock.now();
-        let mut kept = self.kept();
+        let mut kept = self.tracked();
         let Some(kept) = kept.as_mut() else { return };
         for change in changes {
             match *change {
@@ -114,31 +114,31 @@ impl SessionTimes {
     /// Restarts the time of a session. Returns whether a session with this id and a TTL exists, or `None` if this node does not know.
     pub fn renew(&self, id: SessionId) -> Option<bool> {
         let now = self.clock.now();
-        let mut kept = self.kept();
+        let mut kept = self.tracked();
         let kept = kept.as_mut().filter(|kept| kept.is_complete && !kept.queue.is_stopped())?;
         Some(kept.queue.renew(id, now))
     }
 
     /// Returns the remaining time of each of these sessions if it is not renewed. An inner `None` means that the session has no TTL or has
     /// ended.
-    pub fn left(&self, ids: &[SessionId]) -> Option<Vec<Option<Duration>>> {
+    pub fn remaining(&self, ids: &[SessionId]) -> Option<Vec<Option<Duration>>> {
         let now = self.clock.now();
-        let kept = self.kept();
+        let kept = self.tracked();
         let kept = kept.as_ref().filter(|kept| kept.is_complete)?;
-        Some(ids.iter().map(|id| kept.queue.left(*id, now)).collect())
+        Some(ids.iter().map(|id| kept.queue.remaining(*id, now)).collect())
     }
 
     /// Returns up to `sessions_max` expired sessions. From then on they cannot be renewed.
     pub fn take_expired(&self, sessions_max: usize) -> Vec<SessionId> {
         let now = self.clock.now();
-        let mut kept = self.kept();
+        let mut kept = self.tracked();
         let kept = kept.as_mut().filter(|kept| kept.is_complete && !kept.queue.is_stopped());
         kept.map(|kept| kept.queue.take_expired(now, sessions_max)).unwrap_or_default()
     }
 
     /// Removes sessions that have ended or did not exist.
     pub fn ended(&self, ids: &[SessionId]) {
-        if let Some(kept) = self.kept().as_mut() {
+        if let Some(kept) = self.tracked().as_mut() {
             ids.iter().for_each(|id| kept.queue.remove(*id));
         }
     }
@@ -146,47 +146,47 @@ impl SessionTimes {
     /// Returns the time until the next session may expire, or `None` if there is none.
     pub fn until_next(&self) -> Option<Duration> {
         let now = self.clock.now();
-        self.kept().as_ref().and_then(|kept| kept.queue.until_next(now))
+        self.tracked().as_ref().and_then(|kept| kept.queue.until_next(now))
     }
 
     /// Excludes a period in which this process was paused and answered no client.
-    pub fn stood_still(&self, time: Duration) {
-        if let Some(kept) = self.kept().as_mut() {
-            kept.queue.standstill += time;
+    pub fn exclude_pause(&self, time: Duration) {
+        if let Some(kept) = self.tracked().as_mut() {
+            kept.queue.paused_time += time;
         }
     }
 
-    fn kept(&self) -> MutexGuard<'_, Option<TermSessions>> {
-        lock(&self.kept)
+    fn tracked(&self) -> MutexGuard<'_, Option<TermSessions>> {
+        lock(&self.tracked)
     }
 }
 
 /// Sessions ordered by expiry time.
 #[derive(Debug, Default)]
 pub struct SessionQueue {
-    limits: HashMap<SessionId, Limit>,
+    expiries: HashMap<SessionId, Expiry>,
     order: BTreeSet<(Timestamp, SessionId)>,
     /// The total time that does not count.
-    standstill: Duration,
+    paused_time: Duration,
     /// The time at which the clock of the queue was stopped, if it is.
     stopped: Option<Timestamp>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Limit {
+struct Expiry {
     /// The duration of the session without a renewal.
-    lasts: Duration,
+    lifetime: Duration,
     end: Timestamp,
     /// The session's position in the order, which is never after its end.
-    place: Timestamp,
+    sort_key: Timestamp,
     /// Whether the end of the session was proposed.
     is_ending: bool,
 }
 
 impl SessionQueue {
     /// Returns `now` without the time that does not count.
-    fn counted(&self, now: Timestamp) -> Timestamp {
-        Timestamp::from_start(self.stopped.unwrap_or(now).elapsed().saturating_sub(self.standstill))
+    fn effective_time(&self, now: Timestamp) -> Timestamp {
+        Timestamp::from_start(self.stopped.unwrap_or(now).elapsed().saturating_sub(self.paused_time))
     }
 
     fn is_stopped(&self) -> bool {
@@ -197,65 +197,65 @@ impl SessionQueue {
         self.stopped.get_or_insert(now);
     }
 
-    fn go_on(&mut self, now: Timestamp) {
+    fn resume(&mut self, now: Timestamp) {
         if let Some(stopped) = self.stopped.take() {
-            self.standstill += now.since(stopped);
+            self.paused_time += now.since(stopped);
         }
     }
 
     /// Adds a session. A session that is in the queue already keeps its time.
     pub fn add(&mut self, id: SessionId, ttl_ms: u64, now: Timestamp) {
-        if ttl_ms == 0 || self.limits.contains_key(&id) {
+        if ttl_ms == 0 || self.expiries.contains_key(&id) {
             return;
         }
-        let lasts = Duration::from_millis(ttl_ms.saturating_mul(2));
-        let end = self.counted(now).plus(lasts);
-        self.limits.insert(id, Limit { lasts, end, place: end, is_ending: false });
+        let lifetime = Duration::from_millis(ttl_ms.saturating_mul(2));
+        let end = self.effective_time(now).plus(lifetime);
+        self.expiries.insert(id, Expiry { lifetime, end, sort_key: end, is_ending: false });
         self.order.insert((end, id));
     }
 
     /// Removes a session that has ended.
     pub fn remove(&mut self, id: SessionId) {
-        if let Some(limit) = self.limits.remove(&id) {
-            self.order.remove(&(limit.place, id));
+        if let Some(limit) = self.expiries.remove(&id) {
+            self.order.remove(&(limit.sort_key, id));
         }
     }
 
     /// Restarts the time of a session. Returns whether the session exists and can still be renewed.
     pub fn renew(&mut self, id: SessionId, now: Timestamp) -> bool {
-        let now = self.counted(now);
-        let Some(limit) = self.limits.get_mut(&id).filter(|limit| !limit.is_ending) else { return false };
-        limit.end = limit.end.max(now.plus(limit.lasts));
+        let now = self.effective_time(now);
+        let Some(limit) = self.expiries.get_mut(&id).filter(|limit| !limit.is_ending) else { return false };
+        limit.end = limit.end.max(now.plus(limit.lifetime));
         true
     }
 
-    fn left(&self, id: SessionId, now: Timestamp) -> Option<Duration> {
-        self.limits.get(&id).map(|limit| limit.end.since(self.counted(now)))
+    fn remaining(&self, id: SessionId, now: Timestamp) -> Option<Duration> {
+        self.expiries.get(&id).map(|limit| limit.end.since(self.effective_time(now)))
     }
 
     /// Returns up to `sessions_max` expired sessions. From then on they cannot be renewed.
     pub fn take_expired(&mut self, now: Timestamp, sessions_max: usize) -> Vec<SessionId> {
-        let now = self.counted(now);
+        let now = self.effective_time(now);
         let mut expired = Vec::new();
         while expired.len() < sessions_max
             && let Some((place, id)) = self.order.first().copied().filter(|(place, _)| *place <= now)
         {
             self.order.remove(&(place, id));
-            let Some(limit) = self.limits.get_mut(&id) else { continue };
+            let Some(limit) = self.expiries.get_mut(&id) else { continue };
             if limit.end <= now {
                 limit.is_ending = true;
-                limit.place = now.plus(AGAIN);
+                limit.sort_key = now.plus(EXPIRY_RETRY_INTERVAL);
                 expired.push(id);
             } else {
-                limit.place = limit.end;
+                limit.sort_key = limit.end;
             }
-            self.order.insert((limit.place, id));
+            self.order.insert((limit.sort_key, id));
         }
         expired
     }
 
     fn until_next(&self, now: Timestamp) -> Option<Duration> {
-        self.order.first().map(|(place, _)| place.since(self.counted(now)))
+        self.order.first().map(|(place, _)| place.since(self.effective_time(now)))
     }
 }
 
@@ -299,7 +299,7 @@ mod tests {
         assert_eq!(queue.take_expired(at(25), 9), [A]);
         queue.remove(A);
         assert!(queue.take_expired(at(39), 9).is_empty());
-        assert_eq!((queue.limits.len(), queue.order.len()), (1, 1));
+        assert_eq!((queue.expiries.len(), queue.order.len()), (1, 1));
     }
 
     #[test]
@@ -307,9 +307,9 @@ mod tests {
         let mut queue = queue();
         queue.stop(at(15));
         queue.stop(at(16));
-        assert_eq!(queue.left(A, at(100)), Some(Duration::from_secs(5)));
-        queue.go_on(at(115));
-        queue.standstill += Duration::from_secs(10);
+        assert_eq!(queue.remaining(A, at(100)), Some(Duration::from_secs(5)));
+        queue.resume(at(115));
+        queue.paused_time += Duration::from_secs(10);
         assert!(queue.take_expired(at(129), 9).is_empty());
         assert_eq!(queue.take_expired(at(130), 9), [A]);
     }
@@ -327,7 +327,7 @@ mod tests {
         for round in 1..=4 {
             assert!((0..SESSIONS).all(|n| queue.renew(id(n), at(round * 10))));
             assert!(queue.take_expired(at(round * 10), usize::MAX).is_empty());
-            assert_eq!(queue.order.len(), queue.limits.len(), "one place each");
+            assert_eq!(queue.order.len(), queue.expiries.len(), "one place each");
         }
         let mut ended = 0;
         while let batch = queue.take_expired(at(60), 512)
@@ -336,6 +336,6 @@ mod tests {
             ended += batch.len();
             batch.into_iter().for_each(|id| queue.remove(id));
         }
-        assert_eq!((ended, queue.limits.len(), queue.order.len()), (usize::try_from(SESSIONS).unwrap(), 0, 0));
+        assert_eq!((ended, queue.expiries.len(), queue.order.len()), (usize::try_from(SESSIONS).unwrap(), 0, 0));
     }
 }

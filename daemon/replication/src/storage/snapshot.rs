@@ -11,7 +11,7 @@ use super::full_disk::{is_full, is_read_only};
 use super::records::{Hashing, RecordReader, RecordWriter};
 use super::snapshot_file::SnapshotFile;
 use crate::durable;
-use crate::metrics::{Recovering, StorageMetrics};
+use crate::metrics::{RecoveryProgress, StorageMetrics};
 use crate::raft_types::SnapshotMeta;
 use crate::telemetry::chain;
 use konsul_api::number::to_u64;
@@ -31,7 +31,7 @@ const TRAILER_BYTES: u64 = 8 + 8 + 32;
 const ZSTD_LEVEL: i32 = 1;
 const META_BYTES_MAX: usize = 1 << 20;
 /// The number of snapshots that are kept.
-const KEPT: usize = 2;
+const RETAINED_SNAPSHOTS: usize = 2;
 
 /// The reason why a snapshot cannot be written, read or trusted.
 #[derive(Debug, thiserror::Error)]
@@ -79,7 +79,7 @@ impl From<StateError> for SnapshotError {
 
 /// A verified snapshot.
 #[derive(Debug, Clone)]
-pub struct Verified {
+pub struct VerifiedSnapshot {
     pub meta: SnapshotMeta,
     pub file: SnapshotFile,
     pub records: u64,
@@ -90,7 +90,7 @@ pub struct Verified {
 pub struct SnapshotDir {
     path: PathBuf,
     /// The reason why no snapshot can be written at present, if there is one.
-    held_back: Arc<Mutex<Option<String>>>,
+    blocked_reason: Arc<Mutex<Option<String>>>,
 }
 
 fn failed(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SnapshotError {
@@ -99,12 +99,12 @@ fn failed(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SnapshotEr
 }
 
 /// Reads from a file and reports the progress.
-struct Advancing<R> {
+struct ProgressReader<R> {
     inner: R,
-    progress: Recovering,
+    progress: RecoveryProgress,
 }
 
-impl<R: Read> Read for Advancing<R> {
+impl<R: Read> Read for ProgressReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let n = self.inner.read(buf)?;
         self.progress.advance(to_u64(n));
@@ -127,18 +127,18 @@ impl SnapshotDir {
 
     /// Returns the directory for reading only: nothing is removed.
     pub(super) fn at(path: PathBuf) -> SnapshotDir {
-        SnapshotDir { path, held_back: Arc::default() }
+        SnapshotDir { path, blocked_reason: Arc::default() }
     }
 
     /// Returns the reason why no snapshot can be written at present, if there is one.
-    pub fn held_back(&self) -> Option<String> {
-        lock(&self.held_back).clone()
+    pub fn blocked_reason(&self) -> Option<String> {
+        lock(&self.blocked_reason).clone()
     }
 
     /// Records that a snapshot did not fit the disk. Removes the older of the kept snapshots to make space for the next attempt.
-    pub(super) fn hold_back(&self, error: &SnapshotError) {
+    pub(super) fn record_disk_full(&self, error: &SnapshotError) {
         let why = format!("no snapshot can be written, so the log is not purged: {}", chain(error));
-        let before = lock(&self.held_back).replace(why.clone());
+        let before = lock(&self.blocked_reason).replace(why.clone());
         if before.is_none() {
             tracing::error!(why, "the disk is full; free space in this directory's file system. The node tries again");
         }
@@ -171,7 +171,7 @@ impl SnapshotDir {
         &self,
         metrics: Option<&StorageMetrics>,
         mut damaged: impl FnMut(&SnapshotError),
-    ) -> Result<Option<Verified>, SnapshotError> {
+    ) -> Result<Option<VerifiedSnapshot>, SnapshotError> {
         for path in self.list()? {
             match verify(&path, metrics) {
                 Ok(verified) => return Ok(Some(verified)),
@@ -194,34 +194,45 @@ impl SnapshotDir {
     }
 
     /// Writes a snapshot of `view`.
-    pub fn write(&self, meta: &SnapshotMeta, view: &View) -> Result<Verified, SnapshotError> {
-        self.publish_written(meta, self.write_temporary(meta, view, Log::Goes)?)
+    pub fn write(&self, meta: &SnapshotMeta, view: &View) -> Result<VerifiedSnapshot, SnapshotError> {
+        self.publish_written(meta, self.write_temporary(meta, view, NextIndex::Consecutive)?)
     }
 
     /// Writes the first snapshot of a log that begins at an index which the lost cluster cannot have reached.
-    pub fn write_first(&self, meta: &SnapshotMeta, view: &View) -> Result<Verified, SnapshotError> {
-        self.publish_written(meta, self.write_temporary(meta, view, Log::Leaps)?)
+    pub fn write_first(&self, meta: &SnapshotMeta, view: &View) -> Result<VerifiedSnapshot, SnapshotError> {
+        self.publish_written(meta, self.write_temporary(meta, view, NextIndex::Jump)?)
     }
 
-    fn publish_written(&self, meta: &SnapshotMeta, mut verified: Verified) -> Result<Verified, SnapshotError> {
+    fn publish_written(
+        &self,
+        meta: &SnapshotMeta,
+        mut verified: VerifiedSnapshot,
+    ) -> Result<VerifiedSnapshot, SnapshotError> {
         let path = self.final_path(meta);
         self.publish(&verified.file.path, &path)?;
         verified.file.path = path;
-        *lock(&self.held_back) = None;
+        *lock(&self.blocked_reason) = None;
         Ok(verified)
     }
 
     /// Writes a snapshot that ends after `view`, at the index where the log continues. It can be installed like a received one.
-    pub fn write_aside(&self, meta: &SnapshotMeta, view: &View) -> Result<Verified, SnapshotError> {
-        self.write_temporary(meta, view, Log::Leaps)
+    pub fn write_for_jump(&self, meta: &SnapshotMeta, view: &View) -> Result<VerifiedSnapshot, SnapshotError> {
+        self.write_temporary(meta, view, NextIndex::Jump)
     }
 
-    fn write_temporary(&self, meta: &SnapshotMeta, view: &View, log: Log) -> Result<Verified, SnapshotError> {
+    fn write_temporary(
+        &self,
+        meta: &SnapshotMeta,
+        view: &View,
+        log: NextIndex,
+    ) -> Result<VerifiedSnapshot, SnapshotError> {
         let path = self.final_path(meta).with_extension("tmp");
         match write_file(&path, meta, view, log) {
-            Ok((records, sha256, len)) => {
-                Ok(Verified { meta: meta.clone(), file: SnapshotFile { path, len, sha256, continues: None }, records })
-            }
+            Ok((records, sha256, len)) => Ok(VerifiedSnapshot {
+                meta: meta.clone(),
+                file: SnapshotFile { path, len, sha256, continues: None },
+                records,
+            }),
             Err(error) => {
                 // An incomplete snapshot must not occupy the disk that it did not fit.
                 drop(fs::remove_file(&path));
@@ -231,7 +242,7 @@ impl SnapshotDir {
     }
 
     /// Moves a received and verified file to its final name.
-    pub fn adopt(&self, verified: &Verified) -> Result<SnapshotFile, SnapshotError> {
+    pub fn adopt(&self, verified: &VerifiedSnapshot) -> Result<SnapshotFile, SnapshotError> {
         let path = self.final_path(&verified.meta);
         if path != verified.file.path {
             self.publish(&verified.file.path, &path)?;
@@ -241,7 +252,7 @@ impl SnapshotDir {
 
     /// Removes all but the newest snapshots.
     pub fn retain(&self) -> Result<(), SnapshotError> {
-        self.keep(KEPT)
+        self.keep(RETAINED_SNAPSHOTS)
     }
 
     /// Removes all but the newest snapshot, for a disk that is short of space. That snapshot and the log after it are enough to rebuild the
@@ -276,14 +287,19 @@ impl SnapshotDir {
 
 /// The index at which the log continues after a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Log {
+enum NextIndex {
     /// The next index.
-    Goes,
+    Consecutive,
     /// A much higher index: see [`View::records_continued`].
-    Leaps,
+    Jump,
 }
 
-fn write_file(tmp: &Path, meta: &SnapshotMeta, view: &View, log: Log) -> Result<(u64, [u8; 32], u64), SnapshotError> {
+fn write_file(
+    tmp: &Path,
+    meta: &SnapshotMeta,
+    view: &View,
+    log: NextIndex,
+) -> Result<(u64, [u8; 32], u64), SnapshotError> {
     // The file contains every key, so only its owner may read it. It is synced here, and renamed when it is complete.
     let mut how = OpenOptions::new();
     how.write(true).create(true).truncate(true).mode(0o600);
@@ -307,8 +323,8 @@ fn write_file(tmp: &Path, meta: &SnapshotMeta, view: &View, log: Log) -> Result<
         Ok::<(), SnapshotError>(())
     };
     match (log, meta.last_log_id) {
-        (Log::Leaps, Some(last)) => view.records_continued(Index::new(last.index), each)?,
-        (Log::Goes, _) | (_, None) => view.records(each)?,
+        (NextIndex::Jump, Some(last)) => view.records_continued(Index::new(last.index), each)?,
+        (NextIndex::Consecutive, _) | (_, None) => view.records(each)?,
     }
     stream.finish().map_err(failed("compress", tmp))?;
 
@@ -321,7 +337,7 @@ fn write_file(tmp: &Path, meta: &SnapshotMeta, view: &View, log: Log) -> Result<
 }
 
 /// Reads the whole file once and checks its trailer. Nothing in the file is trusted before that.
-pub fn verify(path: &Path, metrics: Option<&StorageMetrics>) -> Result<Verified, SnapshotError> {
+pub fn verify(path: &Path, metrics: Option<&StorageMetrics>) -> Result<VerifiedSnapshot, SnapshotError> {
     let damaged = |why: String| SnapshotError::Damaged { path: path.to_owned(), why };
     let mut file = File::open(path).map_err(failed("open", path))?;
     let len = file.metadata().map_err(failed("stat", path))?.len();
@@ -329,7 +345,7 @@ pub fn verify(path: &Path, metrics: Option<&StorageMetrics>) -> Result<Verified,
     let mut hash = Sha256::new();
     let mut buffer = vec![0; 1 << 20];
     let mut left = content;
-    let mut progress = metrics.map(|metrics| metrics.recovering(content));
+    let mut progress = metrics.map(|metrics| metrics.begin_recovery(content));
     while left > 0 {
         let want = usize::try_from(left).map_or(buffer.len(), |left| left.min(buffer.len()));
         let n = file.read(&mut buffer[..want]).map_err(failed("read", path))?;
@@ -348,20 +364,20 @@ pub fn verify(path: &Path, metrics: Option<&StorageMetrics>) -> Result<Verified,
         return Err(damaged("its content does not match its SHA-256".to_owned()));
     }
     hash.update(expected);
-    let (meta, records) = read_ends(path, len)?;
+    let (meta, records) = read_head_and_trailer(path, len)?;
     let file = SnapshotFile { path: path.to_owned(), len, sha256: hash.finalize().into(), continues: None };
-    Ok(Verified { meta, file, records })
+    Ok(VerifiedSnapshot { meta, file, records })
 }
 
 /// The placeholder for the digest of a file that was not read yet.
 const UNVERIFIED: [u8; 32] = [0; 32];
 
 /// Reads the metadata of a snapshot without verifying the content. That is enough to offer it, because the receiver verifies it.
-pub fn peek(path: &Path) -> Result<Verified, SnapshotError> {
+pub fn peek(path: &Path) -> Result<VerifiedSnapshot, SnapshotError> {
     let len = fs::metadata(path).map_err(failed("stat", path))?.len();
-    let (meta, records) = read_ends(path, len)?;
+    let (meta, records) = read_head_and_trailer(path, len)?;
     let file = SnapshotFile { path: path.to_owned(), len, sha256: UNVERIFIED, continues: None };
-    Ok(Verified { meta, file, records })
+    Ok(VerifiedSnapshot { meta, file, records })
 }
 
 fn read_head(path: &Path, from: &mut impl Read) -> Result<SnapshotMeta, SnapshotError> {
@@ -386,7 +402,7 @@ fn read_head(path: &Path, from: &mut impl Read) -> Result<SnapshotMeta, Snapshot
         .map_err(|source| SnapshotError::Decode { path: path.to_owned(), source })
 }
 
-fn read_ends(path: &Path, len: u64) -> Result<(SnapshotMeta, u64), SnapshotError> {
+fn read_head_and_trailer(path: &Path, len: u64) -> Result<(SnapshotMeta, u64), SnapshotError> {
     use std::io::{Seek, SeekFrom};
     let mut file = File::open(path).map_err(failed("open", path))?;
     let meta = read_head(path, &mut file)?;
@@ -400,12 +416,12 @@ fn read_ends(path: &Path, len: u64) -> Result<(SnapshotMeta, u64), SnapshotError
 }
 
 /// Fills an empty store with a verified snapshot.
-pub fn load(verified: &Verified, store: &Store, metrics: &StorageMetrics) -> Result<(), SnapshotError> {
+pub fn load(verified: &VerifiedSnapshot, store: &Store, metrics: &StorageMetrics) -> Result<(), SnapshotError> {
     let path = &verified.file.path;
     let damaged = |why: String| SnapshotError::Damaged { path: path.clone(), why };
     let file = File::open(path).map_err(failed("open", path))?;
-    let progress = metrics.recovering(verified.file.len);
-    let mut from = BufReader::with_capacity(1 << 20, Advancing { inner: file, progress });
+    let progress = metrics.begin_recovery(verified.file.len);
+    let mut from = BufReader::with_capacity(1 << 20, ProgressReader { inner: file, progress });
     read_head(path, &mut from)?;
     let content = zstd::Decoder::with_buffer(from).map_err(failed("decompress", path))?.single_frame();
     let content = BufReader::with_capacity(1 << 20, content);

@@ -39,7 +39,7 @@ pub struct SpaceConfig {
 
 /// The used and free space in the files of the log and the state.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Files {
+pub struct StorageUsage {
     pub log: FileUse,
     pub state: FileUse,
     /// The maximum size of the state; 0 if it is not known yet.
@@ -56,11 +56,11 @@ pub struct Space {
     config: SpaceConfig,
     level: AtomicU8,
     /// The state of the files at the last measurement.
-    files: Mutex<Files>,
+    files: Mutex<StorageUsage>,
     /// The reason for the newest level other than `Enough`.
     why: Mutex<String>,
     /// Bytes of writes that were accepted since the last measurement.
-    let_in: AtomicU64,
+    admitted_bytes: AtomicU64,
     /// Whether the ballast could not be created, because the file system is full or does not support it. The next start tries again.
     without_ballast: AtomicBool,
     /// Whether the last two measurements found no space for entries from the leader, so that deleting the ballast did not help either.
@@ -97,65 +97,65 @@ impl Level {
 
 /// The free space of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Free {
+struct FreeSpace {
     bytes: u64,
     /// The number of files that can still be created.
     files: u64,
     /// The size of the file system.
-    bytes_of_all: u64,
+    total_bytes: u64,
 }
 
 /// The file systems of the node.
 #[derive(Debug, Clone, Copy)]
 struct Disks {
-    data: Free,
+    data: FreeSpace,
     /// The one of the state, if it is another one.
-    state: Option<Free>,
+    state: Option<FreeSpace>,
 }
 
 /// The result of a measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Judgement {
+struct Assessment {
     level: Level,
     /// Whether only the file system of the state is short of space.
-    is_of_state: bool,
+    is_state_disk: bool,
 }
 
 /// The number of free inodes below which the node accepts no writes that add data, because log segments, snapshots and temporary files are
 /// separate files.
-const FILES_LOW: u64 = 64;
+const INODES_LOW: u64 = 64;
 /// The number of free inodes below which a snapshot may fail. Without a snapshot, the log cannot be purged.
-const FILES_NONE: u64 = 8;
+const INODES_CRITICAL: u64 = 8;
 
 /// The space is measured again after writes of an eighth of the reserve, but at least of this many bytes.
-const LET_IN_MIN: u64 = 1 << 20;
+const REMEASURE_BYTES_MIN: u64 = 1 << 20;
 /// The number of times that an entry is written: to the log, then to the state.
-const COPIES: u64 = 2;
+const COPIES_PER_ENTRY: u64 = 2;
 
 impl Disks {
     /// Returns the free space below which writes that add data stop on the file system of the state. A tmpfs may be smaller than the
     /// reserve of the disk.
     fn reserve_of_state(&self, reserve: u64) -> u64 {
-        self.state.map_or(reserve, |disk| reserve.min(disk.bytes_of_all / 4))
+        self.state.map_or(reserve, |disk| reserve.min(disk.total_bytes / 4))
     }
 }
 
-impl Free {
+impl FreeSpace {
     /// Whether writes that add data must stop, if `inside` bytes of the files on this file system are free. Writes resume only with a quarter
     /// more than the limit at which they stop, so that the level does not oscillate.
     fn is_low(&self, inside: u64, reserve: u64, before: Level) -> bool {
         let with_margin = |limit: u64| if before < Level::DiskLow { limit } else { limit + limit / 4 };
-        self.bytes.saturating_add(inside) < with_margin(reserve) || self.files < with_margin(FILES_LOW)
+        self.bytes.saturating_add(inside) < with_margin(reserve) || self.files < with_margin(INODES_LOW)
     }
 }
 
-fn judge(disks: &Disks, files: &Files, reserve: u64, before: Level) -> Judgement {
-    let Files { log, state, state_bytes_max, is_log_waiting, is_state_waiting } = *files;
-    let of_data = |level| Judgement { level, is_of_state: false };
-    let of_state = |level| Judgement { level, is_of_state: true };
+fn assess(disks: &Disks, files: &StorageUsage, reserve: u64, before: Level) -> Assessment {
+    let StorageUsage { log, state, state_bytes_max, is_log_waiting, is_state_waiting } = *files;
+    let of_data = |level| Assessment { level, is_state_disk: false };
+    let of_state = |level| Assessment { level, is_state_disk: true };
     let Disks { data, state: own_disk } = *disks;
     let reserve_of_state = disks.reserve_of_state(reserve);
-    if is_log_waiting || data.files < FILES_NONE || data.bytes.saturating_add(log.free_bytes) < reserve / 8 {
+    if is_log_waiting || data.files < INODES_CRITICAL || data.bytes.saturating_add(log.free_bytes) < reserve / 8 {
         return of_data(Level::DiskFull);
     }
     let for_state = own_disk.unwrap_or(data).bytes.saturating_add(state.free_bytes);
@@ -169,8 +169,8 @@ fn judge(disks: &Disks, files: &Files, reserve: u64, before: Level) -> Judgement
     if own_disk.is_some_and(|disk| disk.is_low(state.free_bytes, reserve_of_state, before)) {
         return of_state(Level::DiskLow);
     }
-    let room = if before == Level::StateFull { state_bytes_max / 16 } else { state_bytes_max / 32 };
-    if state_bytes_max > 0 && state.used_bytes + room >= state_bytes_max {
+    let space = if before == Level::StateFull { state_bytes_max / 16 } else { state_bytes_max / 32 };
+    if state_bytes_max > 0 && state.used_bytes + space >= state_bytes_max {
         return of_state(Level::StateFull);
     }
     of_data(Level::Enough)
@@ -184,13 +184,13 @@ impl Space {
             level: AtomicU8::new(Level::Enough.number()),
             files: Mutex::default(),
             why: Mutex::default(),
-            let_in: AtomicU64::new(0),
+            admitted_bytes: AtomicU64::new(0),
             without_ballast: AtomicBool::new(false),
             is_exhausted: AtomicBool::new(false),
             is_unwritable: AtomicBool::new(false),
             metrics,
         };
-        space.look(Files::default())?;
+        space.measure(StorageUsage::default())?;
         Ok(space)
     }
 
@@ -209,7 +209,7 @@ impl Space {
         if self.is_short() { self.read_only() } else { None }
     }
 
-    fn reason(&self, judgement: Judgement, disks: &Disks, files: &Files) -> String {
+    fn reason(&self, judgement: Assessment, disks: &Disks, files: &StorageUsage) -> String {
         let SpaceConfig { data_dir, state_dir, reserve_bytes, .. } = &self.config;
         match judgement.level {
             Level::Enough => String::new(),
@@ -218,19 +218,19 @@ impl Space {
                 files.state_bytes_max >> 20
             ),
             Level::DiskLow | Level::DiskFull => {
-                let (dir, disk, reserve) = if judgement.is_of_state {
+                let (dir, disk, reserve) = if judgement.is_state_disk {
                     (state_dir, disks.state.unwrap_or(disks.data), disks.reserve_of_state(*reserve_bytes))
                 } else {
                     (data_dir, disks.data, *reserve_bytes)
                 };
                 let dir = dir.display();
-                let is_waiting = if judgement.is_of_state { files.is_state_waiting } else { files.is_log_waiting };
+                let is_waiting = if judgement.is_state_disk { files.is_state_waiting } else { files.is_log_waiting };
                 if is_waiting {
                     return format!(
                         "disk full or read-only: nothing can be written in {dir}; free some space. Writes resume by themselves"
                     );
                 }
-                if disk.files < FILES_LOW + FILES_LOW / 4 {
+                if disk.files < INODES_LOW + INODES_LOW / 4 {
                     return format!(
                         "disk full: the file system of {dir} has no free inodes (`df --inodes {dir}`); remove files there. Writes resume by \
                          themselves"
@@ -250,14 +250,14 @@ impl Space {
     }
 
     /// Whether there is space for old values, which the history of keys would keep.
-    pub fn has_room_for_history(&self) -> bool {
+    pub fn has_history_space(&self) -> bool {
         self.level() == Level::Enough
     }
 
     /// Decides as the leader whether a write of this length may enter the log. Returns the reason if not. `grows` returns whether the write
     /// adds data.
     pub fn admit(&self, bytes: usize, grows: impl FnOnce() -> bool) -> Result<(), String> {
-        self.take_in(bytes);
+        self.record_write(bytes);
         let is_let_in = match self.level() {
             Level::Enough => true,
             Level::StateFull | Level::DiskLow => !grows(),
@@ -282,53 +282,53 @@ impl Space {
     }
 
     /// Measures again after many accepted bytes, because a fast disk can fill up within half a second.
-    fn take_in(&self, bytes: usize) {
-        let bytes = to_u64(bytes).saturating_mul(COPIES);
-        let let_in = self.let_in.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if let_in < (self.config.reserve_bytes / 8).max(LET_IN_MIN) {
+    fn record_write(&self, bytes: usize) {
+        let bytes = to_u64(bytes).saturating_mul(COPIES_PER_ENTRY);
+        let let_in = self.admitted_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        if let_in < (self.config.reserve_bytes / 8).max(REMEASURE_BYTES_MIN) {
             return;
         }
         let mut files = *lock(&self.files);
         for file in [&mut files.log, &mut files.state] {
             file.free_bytes = file.free_bytes.saturating_sub(let_in);
-            file.used_bytes += let_in / COPIES;
+            file.used_bytes += let_in / COPIES_PER_ENTRY;
         }
-        if let Err(error) = self.look(files) {
+        if let Err(error) = self.measure(files) {
             tracing::error!(%error, "cannot determine the free space");
         }
     }
 
     /// Measures the free space. Call this every half second.
-    pub fn look(&self, files: Files) -> io::Result<()> {
+    pub fn measure(&self, files: StorageUsage) -> io::Result<()> {
         let disks = self.disks()?;
         let free = disks.data;
         let reserve = self.config.reserve_bytes;
         let before = self.level();
-        let judgement = judge(&disks, &files, reserve, before);
+        let judgement = assess(&disks, &files, reserve, before);
         let now = judgement.level;
         let is_waiting = files.is_log_waiting || files.is_state_waiting;
-        if is_waiting || free.bytes < reserve / 8 || free.files < FILES_NONE {
+        if is_waiting || free.bytes < reserve / 8 || free.files < INODES_CRITICAL {
             self.release_ballast()?;
         } else if now < Level::DiskLow && free.bytes > reserve + reserve / 4 + self.config.ballast_bytes {
-            self.place_ballast();
+            self.ensure_ballast();
         }
         *lock(&self.files) = files;
         if now != Level::Enough {
             *lock(&self.why) = self.reason(judgement, &disks, &files);
         }
-        self.let_in.store(0, Ordering::Relaxed);
+        self.admitted_bytes.store(0, Ordering::Relaxed);
         self.level.store(now.number(), Ordering::Relaxed);
         self.is_exhausted.store(before >= Level::DiskFull && now >= Level::DiskFull, Ordering::Relaxed);
         self.metrics.free_bytes.set(free.bytes);
         self.metrics.read_only.set(u64::from(now != Level::Enough));
-        let short = if judgement.is_of_state { disks.state.unwrap_or(free) } else { free };
+        let short = if judgement.is_state_disk { disks.state.unwrap_or(free) } else { free };
         self.is_unwritable.store(is_waiting && !short.is_low(0, reserve, Level::Enough), Ordering::Relaxed);
         self.log(before, now, short);
         Ok(())
     }
 
-    fn log(&self, before: Level, now: Level, free: Free) {
-        let Free { bytes: free_bytes, files: free_inodes, .. } = free;
+    fn log(&self, before: Level, now: Level, free: FreeSpace) {
+        let FreeSpace { bytes: free_bytes, files: free_inodes, .. } = free;
         let why = lock(&self.why).clone();
         match (before >= Level::DiskLow, now >= Level::DiskLow) {
             (false, true) => {
@@ -370,12 +370,12 @@ impl Space {
     }
 
     /// Creates the ballast. A failure is only logged, because the ballast matters only when the disk is full.
-    fn place_ballast(&self) {
+    fn ensure_ballast(&self) {
         let (path, bytes) = (self.ballast(), self.config.ballast_bytes);
         if bytes == 0 || self.without_ballast.load(Ordering::Relaxed) || has_len(&path, bytes) {
             return;
         }
-        if let Err(error) = make_ballast(&path, bytes) {
+        if let Err(error) = create_ballast(&path, bytes) {
             tracing::warn!(%error, "cannot create the ballast file, which frees space when the disk is full");
             self.without_ballast.store(true, Ordering::Relaxed);
             drop(std::fs::remove_file(path));
@@ -383,15 +383,15 @@ impl Space {
     }
 }
 
-fn free(dir: &Path) -> io::Result<Free> {
+fn free(dir: &Path) -> io::Result<FreeSpace> {
     let stat = rustix::fs::statvfs(dir)?;
     // Some file systems do not report their size, and some have no fixed number of inodes.
     let bytes = |blocks: u64| if stat.f_blocks == 0 { u64::MAX } else { blocks * stat.f_frsize };
     let files = if stat.f_files == 0 { u64::MAX } else { stat.f_favail };
-    Ok(Free { bytes: bytes(stat.f_bavail), files, bytes_of_all: bytes(stat.f_blocks) })
+    Ok(FreeSpace { bytes: bytes(stat.f_bavail), files, total_bytes: bytes(stat.f_blocks) })
 }
 
-fn make_ballast(path: &Path, bytes: u64) -> io::Result<()> {
+fn create_ballast(path: &Path, bytes: u64) -> io::Result<()> {
     let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(path)?;
     // The file is allocated and not written, because it only has to occupy the space.
     match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes) {
@@ -429,14 +429,14 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn files(log_free: u64, state_free: u64, state_used: u64) -> Files {
+    fn files(log_free: u64, state_free: u64, state_used: u64) -> StorageUsage {
         let log = FileUse { used_bytes: 0, free_bytes: log_free * MIB };
         let state = FileUse { used_bytes: state_used * MIB, free_bytes: state_free * MIB };
-        Files { log, state, state_bytes_max: 1024 * MIB, ..Files::default() }
+        StorageUsage { log, state, state_bytes_max: 1024 * MIB, ..StorageUsage::default() }
     }
 
-    fn disk_of(free_mib: u64, files: u64) -> Free {
-        Free { bytes: free_mib * MIB, files, bytes_of_all: 800 * MIB }
+    fn disk_of(free_mib: u64, files: u64) -> FreeSpace {
+        FreeSpace { bytes: free_mib * MIB, files, total_bytes: 800 * MIB }
     }
 
     #[test]
@@ -455,8 +455,8 @@ mod tests {
         ];
         for (free, inside, before, level) in table {
             let disks = Disks { data: disk_of(700, u64::MAX), state: Some(disk_of(free, u64::MAX)) };
-            let expected = Judgement { level, is_of_state: level != Enough };
-            let judged = judge(&disks, &files(0, inside, 0), 256 * MIB, before);
+            let expected = Assessment { level, is_state_disk: level != Enough };
+            let judged = assess(&disks, &files(0, inside, 0), 256 * MIB, before);
             assert_eq!(judged, expected, "{free} MiB, {inside} inside, before {before:?}");
         }
     }
@@ -485,7 +485,11 @@ mod tests {
         ];
         for (disk, files, before, now) in table {
             let disks = Disks { data: disk_of(disk, u64::MAX), state: None };
-            assert_eq!(judge(&disks, &files, 256 * MIB, before).level, now, "{disk} MiB, {files:?}, before {before:?}");
+            assert_eq!(
+                assess(&disks, &files, 256 * MIB, before).level,
+                now,
+                "{disk} MiB, {files:?}, before {before:?}"
+            );
         }
     }
 
@@ -502,7 +506,7 @@ mod tests {
         for (inodes, before, now) in table {
             let disks = Disks { data: disk_of(4000, inodes), state: None };
             assert_eq!(
-                judge(&disks, &files(0, 0, 0), 256 * MIB, before).level,
+                assess(&disks, &files(0, 0, 0), 256 * MIB, before).level,
                 now,
                 "{inodes} inodes, before {before:?}"
             );
@@ -510,17 +514,17 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_without_room_for_the_log_is_exhausted_if_the_next_measurement_agrees() {
+    fn a_disk_is_exhausted_after_two_measurements_without_space_for_the_log() {
         let dir = tempfile::tempdir().unwrap();
         let space = space(dir.path(), 0);
-        let waiting = Files { is_log_waiting: true, ..Files::default() };
-        space.look(waiting).unwrap();
+        let waiting = StorageUsage { is_log_waiting: true, ..StorageUsage::default() };
+        space.measure(waiting).unwrap();
         let why = space.admit(10, || false).unwrap_err();
         assert!(space.is_critical() && space.is_short() && space.disk_full() == Some(why.clone()));
         assert_eq!(space.exhausted(), None, "the next measurement may find room");
-        space.look(waiting).unwrap();
+        space.measure(waiting).unwrap();
         assert_eq!(space.exhausted(), Some(why));
-        space.look(Files::default()).unwrap();
+        space.measure(StorageUsage::default()).unwrap();
         assert_eq!(space.exhausted(), None);
     }
 
@@ -536,7 +540,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let space = space(dir.path(), 0);
         space.admit(10, || true).unwrap();
-        space.look(files(0, 0, 1000)).unwrap();
+        space.measure(files(0, 0, 1000)).unwrap();
         let refused = space.admit(10, || true).unwrap_err();
         assert!(refused.starts_with("the state is full") && refused.contains("1024 MiB"), "{refused}");
         space.admit(10, || false).unwrap();
@@ -548,25 +552,25 @@ mod tests {
     fn a_write_that_waits_for_space_makes_the_disk_full() {
         let dir = tempfile::tempdir().unwrap();
         let space = space(dir.path(), 0);
-        space.look(Files { is_log_waiting: true, ..Files::default() }).unwrap();
+        space.measure(StorageUsage { is_log_waiting: true, ..StorageUsage::default() }).unwrap();
         assert!(space.is_critical() && space.disk_full().is_some_and(|why| !why.contains("/state;")));
-        space.look(Files { is_state_waiting: true, ..Files::default() }).unwrap();
+        space.measure(StorageUsage { is_state_waiting: true, ..StorageUsage::default() }).unwrap();
         assert!(space.is_critical() && space.disk_full().is_some_and(|why| why.contains("/state;")));
-        space.look(Files::default()).unwrap();
+        space.measure(StorageUsage::default()).unwrap();
         assert_eq!(space.read_only(), None);
     }
 
     #[test]
-    fn much_that_is_let_in_between_two_looks_is_noticed() {
+    fn large_writes_trigger_an_early_measurement() {
         let dir = tempfile::tempdir().unwrap();
         let space = space(dir.path(), 0);
-        space.look(files(0, 0, 900)).unwrap();
+        space.measure(files(0, 0, 900)).unwrap();
         let let_in = (0..200).take_while(|_| space.admit(1 << 20, || true).is_ok()).count();
         assert!((80..=100).contains(&let_in), "{let_in} MiB were let in, 92 fit");
     }
 
     #[test]
-    fn a_ballast_is_written_where_it_cannot_be_allocated_and_is_not_needed() {
+    fn the_ballast_is_optional_and_is_written_if_allocation_is_unsupported() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("ballast");
         fill_ballast(File::create(&path).unwrap(), 2 * MIB + 17).unwrap();

@@ -6,20 +6,20 @@ mod apply;
 mod install;
 mod jobs;
 
-use super::check_point::{CheckPoints, Taken};
+use super::check_point::{CheckPoints, IndexedDigest};
 use super::cluster_clock::ClusterClock;
 use super::cluster_facts::{AclEnforcement, ClusterFacts};
 use super::codec;
-use super::commit_times::Moments;
+use super::commit_times::EntryTimes;
 use super::env::{self, FileUse};
 use super::generation::{Generation, GenerationError, Generations};
 use super::newer_version::needs_newer;
 use super::session_times::SessionTimes;
-use super::snapshot::{SnapshotDir, SnapshotError, Verified};
+use super::snapshot::{SnapshotDir, SnapshotError, VerifiedSnapshot};
 use super::snapshot_file::SnapshotFile;
 use crate::metrics::{SnapshotOp, StorageMetrics};
 use crate::raft_types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
-use crate::systemd::{Pulse, Watched};
+use crate::systemd::{Pulse, WatchedThread};
 use crate::watch::Watches;
 use arc_swap::ArcSwap;
 use futures_util::{Stream, StreamExt};
@@ -39,21 +39,21 @@ use std::time::{Duration, Instant, SystemTime};
 const BATCH_ENTRIES_MAX: usize = 1024;
 const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Pause before a snapshot that did not fit the disk is written or installed again.
-const FULL_PAUSE: Duration = Duration::from_secs(1);
+const FULL_DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The state of this node. Any thread may read it; only the apply thread writes it.
 pub struct StateStore {
     current: ArcSwap<Generation>,
     generations: Generations,
     snapshots: SnapshotDir,
-    newest: Mutex<Option<Verified>>,
+    newest: Mutex<Option<VerifiedSnapshot>>,
     watches: Watches,
     metrics: StorageMetrics,
     check_points: CheckPoints,
     /// The error about data that only a newer version understands, if there was one.
-    newer: OnceLock<String>,
+    version_error: OnceLock<String>,
     /// The times at which entries were applied.
-    applies: Moments,
+    apply_times: EntryTimes,
     facts: ClusterFacts,
     session_times: SessionTimes,
     /// The pulse of the apply thread.
@@ -79,7 +79,7 @@ impl StateStore {
         current: Generation,
         generations: Generations,
         snapshots: SnapshotDir,
-        newest: Option<Verified>,
+        newest: Option<VerifiedSnapshot>,
         watches: Watches,
         check_points: CheckPoints,
         metrics: StorageMetrics,
@@ -92,8 +92,8 @@ impl StateStore {
             watches,
             metrics,
             check_points,
-            newer: OnceLock::new(),
-            applies: Moments::default(),
+            version_error: OnceLock::new(),
+            apply_times: EntryTimes::default(),
             facts: ClusterFacts::start(),
             session_times: SessionTimes::start(),
             pulse: Pulse::new("apply"),
@@ -101,8 +101,8 @@ impl StateStore {
     }
 
     /// Whether clients need permissions, as of the last applied entry. Reads only a cached value.
-    pub fn guarding(&self) -> AclEnforcement {
-        self.facts.guarding()
+    pub fn acl_enforcement(&self) -> AclEnforcement {
+        self.facts.acl_enforcement()
     }
 
     pub(super) fn read_facts(&self, view: &View) -> Result<(), StateError> {
@@ -141,13 +141,13 @@ impl StateStore {
     }
 
     /// Returns the newest snapshot, if there is one.
-    pub fn newest_snapshot(&self) -> Option<Verified> {
+    pub fn newest_snapshot(&self) -> Option<VerifiedSnapshot> {
         lock(&self.newest).clone()
     }
 
     /// Returns the period in which this entry was applied, if it is known.
     pub fn applied_at(&self, index: u64) -> Option<(SystemTime, SystemTime)> {
-        self.applies.of(index)
+        self.apply_times.period_of(index)
     }
 
     /// Returns how much of the file is in use.
@@ -174,23 +174,23 @@ impl StateStore {
 
     /// Returns whether committed entries or a snapshot wait for space on the disk of the state.
     pub fn waits_for_space(&self) -> bool {
-        self.generations.full_disk().is_awaited()
+        self.generations.full_disk().is_waiting()
     }
 
     /// Returns the digest at the newest check point that this node has applied since its start.
-    pub fn newest_digest(&self) -> Option<Taken> {
+    pub fn newest_digest(&self) -> Option<IndexedDigest> {
         self.check_points.newest()
     }
 
     /// Returns the error about data that only a newer version understands, if there was one. Nothing is wrong with the data then.
-    pub fn newer(&self) -> Option<&str> {
-        self.newer.get().map(String::as_str)
+    pub fn version_error(&self) -> Option<&str> {
+        self.version_error.get().map(String::as_str)
     }
 
     /// Returns the reason why this state must no longer be used, if there is one. The node must stop, and rebuilds the state at its next
     /// start.
     pub fn distrusted(&self) -> Option<&str> {
-        self.generations.note_damage(&self.current.load());
+        self.generations.distrust_if_damaged(&self.current.load());
         self.generations.distrusted()
     }
 
@@ -205,8 +205,8 @@ impl StateStore {
     }
 
     /// Sets the snapshot that is offered to followers and named in the log's metadata.
-    pub(super) fn set_newest(&self, newest: Verified) {
-        let index = |verified: &Verified| verified.meta.last_log_id.map(|id| id.index);
+    pub(super) fn set_newest(&self, newest: VerifiedSnapshot) {
+        let index = |verified: &VerifiedSnapshot| verified.meta.last_log_id.map(|id| id.index);
         let mut known = lock(&self.newest);
         // A snapshot that took long to build may be finished after a newer one was received.
         if known.as_ref().is_none_or(|known| index(known) <= index(&newest)) {
@@ -219,14 +219,14 @@ impl StateStore {
     }
 
     /// Records the error if it only means that a newer version is needed.
-    fn note_newer(&self, error: &(dyn Error + 'static)) {
+    fn record_version_error(&self, error: &(dyn Error + 'static)) {
         if let Some(what) = needs_newer(error) {
-            self.newer.get_or_init(|| what);
+            self.version_error.get_or_init(|| what);
         }
     }
 
     /// Writes a snapshot of this view.
-    fn build(&self, view: View) -> Result<Verified, SnapshotError> {
+    fn build(&self, view: View) -> Result<VerifiedSnapshot, SnapshotError> {
         let started = Instant::now();
         let (last_log_id, last_membership) = position_of(&view)?;
         let meta = SnapshotMeta { last_log_id, last_membership };
@@ -252,7 +252,7 @@ impl StateMachine {
     pub(super) fn start(store: Arc<StateStore>) -> io::Result<StateMachine> {
         let applier = Arc::clone(&store);
         let jobs = JobSender::start(Arc::clone(&store.pulse), move |jobs| applier.apply_all(jobs))?;
-        store.watches.are_published_by(jobs.thread().clone());
+        store.watches.set_committer(jobs.thread().clone());
         Ok(StateMachine { store, jobs })
     }
 
@@ -262,7 +262,7 @@ impl StateMachine {
     }
 
     /// Returns a handle with which the supervisor checks that the apply thread makes progress.
-    pub fn watched(&self) -> Watched {
+    pub fn watched(&self) -> WatchedThread {
         self.jobs.watched()
     }
 }
@@ -283,7 +283,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut bytes = 0;
         while let Some(next) = entries.next().await {
             let next = next?;
-            bytes += super::log::weight(&next.0);
+            bytes += super::log::memory_bytes(&next.0);
             run.push(next);
             if run.len() >= BATCH_ENTRIES_MAX || bytes >= BATCH_BYTES_MAX {
                 self.jobs.apply(std::mem::take(&mut run)).await?;
@@ -311,10 +311,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let verified = blocking(move || store.adopt(&meta, snapshot)).await?;
         loop {
             let (store, verified) = (Arc::clone(&self.store), verified.clone());
-            if blocking(move || store.install_if_room(verified)).await? {
+            if blocking(move || store.install_if_space(verified)).await? {
                 return Ok(());
             }
-            tokio::time::sleep(FULL_PAUSE).await;
+            tokio::time::sleep(FULL_DISK_RETRY_DELAY).await;
         }
     }
 
@@ -340,8 +340,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             match built.await? {
                 Ok(verified) => break verified,
                 Err(error) if error.is_full() => {
-                    self.store.snapshots.hold_back(&error);
-                    tokio::time::sleep(FULL_PAUSE).await;
+                    self.store.snapshots.record_disk_full(&error);
+                    tokio::time::sleep(FULL_DISK_RETRY_DELAY).await;
                 }
                 Err(error) => return Err(io::Error::other(error)),
             }

@@ -9,7 +9,7 @@ use std::path::Path;
 
 /// Locks the data directory of a host that needs no storage, and deletes the storage of the waiting node that it was before. The data of a
 /// member is kept. The directory is locked as long as the returned file exists.
-pub fn without_storage(config: &StorageConfig) -> Result<File, OpenError> {
+pub fn discard_unused_storage(config: &StorageConfig) -> Result<File, OpenError> {
     let data_dir = &config.data_dir;
     durable::create_dir_all(data_dir).map_err(|error| failed("make directory", data_dir)(io::Error::other(error)))?;
     let lock = lock(data_dir)?;
@@ -48,7 +48,7 @@ mod tests {
             prezero_bytes: 0,
             tail_bytes_max: 1 << 20,
             payload_bytes_max: 1 << 20,
-            witnesses: Vec::new(),
+            held_fds: Vec::new(),
         }
     }
 
@@ -58,7 +58,7 @@ mod tests {
         let config = config(dir.path());
         let metrics = StorageMetrics::default();
         let is_there = || ["raft", "snap", "state"].map(|part| dir.path().join(part).exists());
-        let member = Identity { cluster_id: [7; 16], node_id: 1, name: "n1".to_owned(), former: true, epoch: 0 };
+        let member = Identity { cluster_id: [7; 16], node_id: 1, name: "n1".to_owned(), is_founder: true, epoch: 0 };
         for identity in [None, Some(member)] {
             let is_member = identity.is_some();
             let mut storage = Storage::open(&config, Watches::new(), &metrics).unwrap();
@@ -68,9 +68,9 @@ mod tests {
             }
             drop(storage);
             assert_eq!(is_there(), [true; 3]);
-            let lock = without_storage(&config).unwrap();
+            let lock = discard_unused_storage(&config).unwrap();
             assert_eq!(is_there(), [is_member; 3]);
-            assert!(matches!(without_storage(&config), Err(OpenError::InUse { .. })));
+            assert!(matches!(discard_unused_storage(&config), Err(OpenError::InUse { .. })));
             drop(lock);
         }
     }

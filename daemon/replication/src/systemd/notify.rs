@@ -25,19 +25,19 @@ pub(super) enum Message {
     /// The start or the stop takes at least this much longer from now.
     Extend(Duration),
     /// Keep this descriptor for the next process under this name, and replace the one that was kept before.
-    Keep(&'static str, OwnedFd),
+    StoreFd(&'static str, OwnedFd),
 }
 
 /// Sends messages, if there is a service manager.
 #[derive(Debug)]
 pub(super) struct Notify {
-    listened_to: bool,
+    has_manager: bool,
     failed: bool,
 }
 
 impl Notify {
     pub(super) fn from_env() -> Notify {
-        Notify { listened_to: std::env::var_os("NOTIFY_SOCKET").is_some_and(|path| !path.is_empty()), failed: false }
+        Notify { has_manager: std::env::var_os("NOTIFY_SOCKET").is_some_and(|path| !path.is_empty()), failed: false }
     }
 
     /// Returns the interval in which the service manager expects messages, if its watchdog is enabled.
@@ -47,7 +47,7 @@ impl Notify {
 
     /// Sends a message. This may block if the service manager does not read, so threads with other work must not call it.
     pub(super) fn send(&mut self, message: &Message) {
-        if !self.listened_to {
+        if !self.has_manager {
             return;
         }
         let sent = match message {
@@ -64,7 +64,7 @@ impl Notify {
                 let micros = u32::try_from(by.as_micros()).unwrap_or(u32::MAX);
                 sd_notify::notify(&[NotifyState::ExtendTimeoutUsec(micros)])
             }
-            Message::Keep(name, fd) => keep(name, fd),
+            Message::StoreFd(name, fd) => store_fd(name, fd),
         };
         match sent {
             Ok(()) => self.failed = false,
@@ -77,7 +77,7 @@ impl Notify {
     }
 }
 
-fn keep(name: &str, fd: &OwnedFd) -> io::Result<()> {
+fn store_fd(name: &str, fd: &OwnedFd) -> io::Result<()> {
     sd_notify::notify(&[NotifyState::Custom(&format!("FDSTOREREMOVE=1\nFDNAME={name}"))])?;
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
     let socket = UnixDatagram::unbound()?;

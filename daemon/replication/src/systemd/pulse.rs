@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// How long a slow write is remembered. A disk that was slow a moment ago does not count as fast.
-const REMEMBERED: Duration = Duration::from_secs(30);
+const SLOW_WRITE_WINDOW: Duration = Duration::from_secs(30);
 /// How long a slow write counts for the present speed of a disk.
-const PRESENT: Duration = Duration::from_secs(2);
+const CURRENT_SPEED_WINDOW: Duration = Duration::from_secs(2);
 
 /// Counters that the callers of a thread and the thread itself update. They are cheap: a few atomics, and a lock that is rarely shared.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub struct Pulse {
     name: &'static str,
     /// The thread id in the kernel; 0: the pulse does not belong to a single thread.
     thread: AtomicI32,
-    asked: AtomicU64,
+    requested: AtomicU64,
     done: AtomicU64,
     writes: Mutex<Writes>,
     retired: AtomicBool,
@@ -30,9 +30,9 @@ pub struct Pulse {
 struct Writes {
     /// The beginning of the write in progress.
     began: Option<Instant>,
-    /// The slowest write within [`REMEMBERED`].
+    /// The slowest write within [`SLOW_WRITE_WINDOW`].
     slowest: Option<Write>,
-    /// The slowest write within [`PRESENT`].
+    /// The slowest write within [`CURRENT_SPEED_WINDOW`].
     slowest_now: Option<Write>,
     /// Without the last write, a disk that is always slow would seem fast whenever its slowest write is forgotten.
     last: Option<Write>,
@@ -44,8 +44,8 @@ type Write = (Duration, Instant);
 impl Writes {
     fn end(&mut self, now: Instant) {
         self.last = Some((self.waited(now), now));
-        self.slowest = self.remembered(self.slowest, REMEMBERED, now);
-        self.slowest_now = self.remembered(self.slowest_now, PRESENT, now);
+        self.slowest = self.slowest_within(self.slowest, SLOW_WRITE_WINDOW, now);
+        self.slowest_now = self.slowest_within(self.slowest_now, CURRENT_SPEED_WINDOW, now);
         self.began = None;
     }
 
@@ -54,21 +54,25 @@ impl Writes {
     }
 
     fn slowest(&self, now: Instant) -> Duration {
-        self.remembered(self.slowest, REMEMBERED, now).map_or(Duration::ZERO, |(took, _)| took).max(self.waited(now))
+        self.slowest_within(self.slowest, SLOW_WRITE_WINDOW, now)
+            .map_or(Duration::ZERO, |(took, _)| took)
+            .max(self.waited(now))
     }
 
     fn slowest_now(&self, now: Instant) -> Duration {
-        self.remembered(self.slowest_now, PRESENT, now).map_or(Duration::ZERO, |(took, _)| took).max(self.waited(now))
+        self.slowest_within(self.slowest_now, CURRENT_SPEED_WINDOW, now)
+            .map_or(Duration::ZERO, |(took, _)| took)
+            .max(self.waited(now))
     }
 
     /// Returns the slower one of `kept` and the last write, among those that have ended within `period`.
-    fn remembered(&self, kept: Option<Write>, period: Duration, now: Instant) -> Option<Write> {
+    fn slowest_within(&self, kept: Option<Write>, period: Duration, now: Instant) -> Option<Write> {
         [kept, self.last].into_iter().flatten().filter(|(_, ended)| now.duration_since(*ended) < period).max()
     }
 }
 
 /// A pulse, with a function that gives its thread a request without an effect.
-pub struct Watched {
+pub struct WatchedThread {
     pub pulse: Arc<Pulse>,
     /// Called when there is no pending request. It must not block.
     pub poke: Box<dyn Fn() + Send + Sync>,
@@ -77,7 +81,7 @@ pub struct Watched {
 /// The values of a pulse at one point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Sample {
-    pub(super) asked: u64,
+    pub(super) requested: u64,
     pub(super) done: u64,
     /// Whether the thread has announced that it waits for a disk.
     pub(super) in_io: bool,
@@ -98,7 +102,7 @@ impl Pulse {
         Arc::new(Pulse {
             name,
             thread: AtomicI32::new(0),
-            asked: AtomicU64::new(0),
+            requested: AtomicU64::new(0),
             done: AtomicU64::new(0),
             writes: Mutex::default(),
             retired: AtomicBool::new(false),
@@ -110,13 +114,13 @@ impl Pulse {
     }
 
     /// Declares the calling thread as the owner of this pulse.
-    pub fn is_mine(&self) {
+    pub fn bind_thread(&self) {
         self.thread.store(gettid().as_raw_nonzero().get(), Ordering::Relaxed);
     }
 
     /// Counts a new request.
-    pub fn ask(&self) {
-        self.asked.fetch_add(1, Ordering::Relaxed);
+    pub fn count_request(&self) {
+        self.requested.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts completed requests.
@@ -125,8 +129,8 @@ impl Pulse {
     }
 
     /// Reports that the thread repeats an attempt that a full disk refused. It does not hang, however long the disk stays full.
-    pub fn repeat(&self) {
-        self.ask();
+    pub fn record_retry(&self) {
+        self.count_request();
         self.done(1);
     }
 
@@ -155,7 +159,9 @@ impl Pulse {
 
     /// Returns the duration of the last completed write; zero if there was none recently.
     pub fn last_write(&self) -> Duration {
-        lock(&self.writes).remembered(None, REMEMBERED, Instant::now()).map_or(Duration::ZERO, |(took, _)| took)
+        lock(&self.writes)
+            .slowest_within(None, SLOW_WRITE_WINDOW, Instant::now())
+            .map_or(Duration::ZERO, |(took, _)| took)
     }
 
     /// Returns whether the thread runs or waits for a processor. Then a long write is not the fault of the disk.
@@ -173,18 +179,18 @@ impl Pulse {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.done.load(Ordering::Relaxed) >= self.asked.load(Ordering::Relaxed)
+        self.done.load(Ordering::Relaxed) >= self.requested.load(Ordering::Relaxed)
     }
 
     pub(super) fn sample(&self) -> Sample {
         // In this order: a request that arrives in between is not counted until the next sample.
-        let asked = self.asked.load(Ordering::Relaxed);
+        let requested = self.requested.load(Ordering::Relaxed);
         let done = self.done.load(Ordering::Relaxed);
         let thread = match self.thread.load(Ordering::Relaxed) {
             0 => None,
             id => fs::read_to_string(format!("/proc/self/task/{id}/status")).ok().and_then(|text| Thread::parse(&text)),
         };
-        Sample { asked, done, in_io: lock(&self.writes).began.is_some(), thread }
+        Sample { requested, done, in_io: lock(&self.writes).began.is_some(), thread }
     }
 }
 
@@ -217,10 +223,10 @@ mod tests {
     fn the_state_of_the_thread_comes_from_the_kernel() {
         let pulse = Pulse::new("test");
         assert_eq!(pulse.sample().thread, None);
-        pulse.is_mine();
-        pulse.ask();
+        pulse.bind_thread();
+        pulse.count_request();
         let sample = pulse.sample();
-        assert_eq!((sample.asked, sample.done, sample.in_io), (1, 0, false));
+        assert_eq!((sample.requested, sample.done, sample.in_io), (1, 0, false));
         assert_eq!(sample.thread.unwrap().state, 'R');
         assert!(pulse.io(|| pulse.sample().in_io) && !pulse.sample().in_io);
         pulse.done(1);
@@ -243,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn switches_of_both_kinds_count() {
+    fn voluntary_and_involuntary_context_switches_are_counted() {
         let text = "Name:\ta\nState:\tD (disk sleep)\nvoluntary_ctxt_switches:\t7\nnonvoluntary_ctxt_switches:\t3\n";
         assert_eq!(Thread::parse(text), Some(Thread { state: 'D', switches: 10 }));
         assert_eq!(Thread::parse("State:\tR\n"), None);

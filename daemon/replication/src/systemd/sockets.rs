@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Passed sockets that have not been taken yet.
 #[derive(Debug, Default)]
-pub struct Passed {
+pub struct PassedSockets {
     sockets: Vec<Socket>,
 }
 
@@ -67,12 +67,12 @@ pub enum SocketsError {
 /// Whether the descriptors were taken. This process owns and closes them, so they must not be taken twice.
 static TAKEN: AtomicBool = AtomicBool::new(false);
 
-impl Passed {
+impl PassedSockets {
     /// Returns the passed sockets, or nothing if this is called again. Child processes do not inherit them from now on.
-    pub fn take() -> Result<Passed, SocketsError> {
+    pub fn take() -> Result<PassedSockets, SocketsError> {
         let environment = |source| SocketsError::Environment { source };
         if TAKEN.swap(true, Ordering::SeqCst) {
-            return Ok(Passed::default());
+            return Ok(PassedSockets::default());
         }
         let mut sockets = Vec::new();
         for (raw, name) in sd_notify::listen_fds_with_names().map_err(environment)? {
@@ -82,11 +82,11 @@ impl Passed {
             let fd = unsafe { OwnedFd::from_raw_fd(raw) };
             sockets.push(Socket { name, kind: kind(&fd), fd });
         }
-        Ok(Passed { sockets })
+        Ok(PassedSockets { sockets })
     }
 
     /// Returns an error if a socket has a name that is not in this list.
-    pub fn know(&self, names: &[&str]) -> Result<(), SocketsError> {
+    pub fn check_names(&self, names: &[&str]) -> Result<(), SocketsError> {
         match self.sockets.iter().find(|socket| !names.contains(&socket.name.as_str())) {
             Some(socket) => Err(SocketsError::Unknown { name: socket.name.clone(), known: names.join(", ") }),
             None => Ok(()),
@@ -95,7 +95,7 @@ impl Passed {
 
     /// Takes the TCP listeners with this name.
     pub fn tcp(&mut self, name: &str) -> Result<Vec<TcpListener>, SocketsError> {
-        let sockets = self.of(name, Kind::Tcp)?;
+        let sockets = self.take_named(name, Kind::Tcp)?;
         let listeners = sockets.into_iter().map(TcpListener::from);
         listeners.map(|listener| non_blocking(name, listener, TcpListener::set_nonblocking)).collect()
     }
@@ -111,14 +111,14 @@ impl Passed {
 
     /// Takes the unix listeners with this name.
     pub fn unix(&mut self, name: &str) -> Result<Vec<UnixListener>, SocketsError> {
-        let sockets = self.of(name, Kind::Unix)?;
+        let sockets = self.take_named(name, Kind::Unix)?;
         let listeners = sockets.into_iter().map(UnixListener::from);
         listeners.map(|listener| non_blocking(name, listener, UnixListener::set_nonblocking)).collect()
     }
 
     /// Takes the descriptors that an earlier process of this service stored under this name.
-    pub fn kept(&mut self, name: &str) -> Result<Vec<OwnedFd>, SocketsError> {
-        self.of(name, Kind::Other)
+    pub fn stored_fds(&mut self, name: &str) -> Result<Vec<OwnedFd>, SocketsError> {
+        self.take_named(name, Kind::Other)
     }
 
     /// Closes the sockets with this name, and returns their number. The service manager still listens on them.
@@ -128,7 +128,7 @@ impl Passed {
         before - self.sockets.len()
     }
 
-    fn of(&mut self, name: &str, wanted: Kind) -> Result<Vec<OwnedFd>, SocketsError> {
+    fn take_named(&mut self, name: &str, wanted: Kind) -> Result<Vec<OwnedFd>, SocketsError> {
         let (of_name, others) = std::mem::take(&mut self.sockets).into_iter().partition(|socket| socket.name == name);
         self.sockets = others;
         let owned = |socket: Socket| match socket.kind {
@@ -166,9 +166,9 @@ mod tests {
     use std::net::TcpStream;
     use std::os::unix::net::UnixDatagram;
 
-    fn passed(sockets: Vec<(&str, OwnedFd)>) -> Passed {
+    fn passed(sockets: Vec<(&str, OwnedFd)>) -> PassedSockets {
         let of = |(name, fd): (&str, OwnedFd)| Socket { name: name.to_owned(), kind: kind(&fd), fd };
-        Passed { sockets: sockets.into_iter().map(of).collect() }
+        PassedSockets { sockets: sockets.into_iter().map(of).collect() }
     }
 
     #[test]
@@ -202,7 +202,7 @@ mod tests {
             ("dns", udp.into()),
             ("http", b.into()),
         ]);
-        passed.know(&["http", "rpc", "dns", "admin"]).unwrap();
+        passed.check_names(&["http", "rpc", "dns", "admin"]).unwrap();
         let http = passed.tcp("http").unwrap();
         assert_eq!((http.len(), http[1].local_addr().unwrap()), (2, of_b));
         assert_eq!(http[0].accept().unwrap_err().kind(), io::ErrorKind::WouldBlock);
@@ -213,10 +213,10 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_with_a_strange_name_or_of_the_wrong_kind_is_refused_in_words() {
+    fn a_socket_with_an_unknown_name_or_the_wrong_kind_is_refused() {
         let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
         let mut passed = passed(vec![("http", udp.into())]);
-        let error = passed.know(&["rpc", "admin"]).unwrap_err().to_string();
+        let error = passed.check_names(&["rpc", "admin"]).unwrap_err().to_string();
         assert!(error.contains("\"http\"") && error.contains("rpc, admin") && error.contains("FileDescriptorName="));
         let error = passed.tcp("http").unwrap_err().to_string();
         assert!(error.contains("is a UDP socket, but has to be a listening TCP socket"), "{error}");

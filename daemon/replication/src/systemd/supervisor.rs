@@ -6,7 +6,7 @@
 
 use super::notify::{Message, Notify};
 use super::progress_monitor::{ProgressMonitor, Verdict};
-use super::pulse::{Thread, Watched};
+use super::pulse::{Thread, WatchedThread};
 use konsul_api::sync::lock;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -15,13 +15,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Pause between two checks.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum pause between two status texts that differ only in numbers.
-const NUMBERS: Duration = Duration::from_secs(5);
+const STATUS_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// The service manager extends the start by this time while the start makes progress.
-const EXTENSION: Duration = Duration::from_secs(30);
+const START_EXTENSION_TIME: Duration = Duration::from_secs(30);
 /// How long a thread may make no progress if no time is configured (`WatchdogSec=`).
-const STALL: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -40,42 +40,42 @@ type Observe = Box<dyn FnMut(&'static str, Verdict) + Send>;
 /// The handle of the thread, which ends when the last handle is dropped.
 #[derive(Clone)]
 pub struct Supervisor {
-    orders: mpsc::Sender<Order>,
+    commands: mpsc::Sender<Command>,
     shared: Arc<Shared>,
 }
 
 /// A condition for a ready node. If it is dropped early, for example because of an error, the condition is never met.
 #[must_use]
-pub struct Latch {
+pub struct ReadyCondition {
     what: &'static str,
     supervisor: Supervisor,
 }
 
 #[derive(Default)]
 struct Shared {
-    watched: Mutex<Vec<(Watched, ProgressMonitor)>>,
+    watched: Mutex<Vec<(WatchedThread, ProgressMonitor)>>,
     describe: Mutex<Option<Describe>>,
     observe: Mutex<Option<Observe>>,
     /// The conditions that are not met yet; `None`: the node has been reported as ready.
-    missing: Mutex<Option<Vec<&'static str>>>,
+    unmet: Mutex<Option<Vec<&'static str>>>,
 }
 
-enum Order {
-    Keep(&'static str, OwnedFd),
+enum Command {
+    StoreFd(&'static str, OwnedFd),
     Ready,
     Reloading,
     Reloaded,
     Stopping,
-    Look,
+    Check,
 }
 
 impl Shared {
-    fn watched(&self) -> MutexGuard<'_, Vec<(Watched, ProgressMonitor)>> {
+    fn watched(&self) -> MutexGuard<'_, Vec<(WatchedThread, ProgressMonitor)>> {
         lock(&self.watched)
     }
 
-    fn missing(&self) -> MutexGuard<'_, Option<Vec<&'static str>>> {
-        lock(&self.missing)
+    fn unmet(&self) -> MutexGuard<'_, Option<Vec<&'static str>>> {
+        lock(&self.unmet)
     }
 
     fn describe(&self) -> Description {
@@ -92,31 +92,31 @@ impl Shared {
 
 impl Supervisor {
     /// Starts the thread. `conditions` names the conditions for a ready node. The latches are returned in the same order.
-    pub fn start<const N: usize>(conditions: [&'static str; N]) -> io::Result<(Supervisor, [Latch; N])> {
+    pub fn start<const N: usize>(conditions: [&'static str; N]) -> io::Result<(Supervisor, [ReadyCondition; N])> {
         let shared = Arc::new(Shared::default());
-        *shared.missing() = Some(conditions.to_vec());
-        let (orders, queue) = mpsc::channel();
-        let supervisor = Supervisor { orders, shared: Arc::clone(&shared) };
+        *shared.unmet() = Some(conditions.to_vec());
+        let (commands, queue) = mpsc::channel();
+        let supervisor = Supervisor { commands, shared: Arc::clone(&shared) };
         let watchdog = Notify::watchdog();
         let desk = SupervisorThread {
             shared,
             notify: Notify::from_env(),
             watchdog,
-            fed: None,
+            watchdog_fed_at: None,
             phase: Phase::Starting { progress: 0 },
-            told: (String::new(), None),
+            last_status: (String::new(), None),
             stalled: false,
         };
-        let look = watchdog.map_or(LOOK, |every| LOOK.min(every / 6));
+        let look = watchdog.map_or(POLL_INTERVAL, |every| POLL_INTERVAL.min(every / 6));
         std::thread::Builder::new().name("supervisor".to_owned()).spawn(move || desk.run(&queue, look))?;
-        let latches = conditions.map(|what| Latch { what, supervisor: supervisor.clone() });
+        let latches = conditions.map(|what| ReadyCondition { what, supervisor: supervisor.clone() });
         Ok((supervisor, latches))
     }
 
     /// Sets the function that describes the node.
     pub fn describe(&self, describe: impl Fn() -> Description + Send + 'static) {
         *lock(&self.shared.describe) = Some(Box::new(describe));
-        self.order(Order::Look);
+        self.send(Command::Check);
     }
 
     /// Sets a function that also receives each verdict.
@@ -125,63 +125,63 @@ impl Supervisor {
     }
 
     /// Starts to monitor the progress of this thread.
-    pub fn watch(&self, watched: Watched) {
-        let bound = Notify::watchdog().map_or(STALL, |every| every / 2);
+    pub fn watch(&self, watched: WatchedThread) {
+        let bound = Notify::watchdog().map_or(STALL_TIMEOUT, |every| every / 2);
         self.shared.watched().push((watched, ProgressMonitor::new(bound, Instant::now())));
     }
 
     /// Reports the node as ready although some conditions are not met, because it waits for an operator.
-    pub fn ready_for_people(&self) {
-        if self.shared.missing().take().is_some() {
-            self.order(Order::Ready);
+    pub fn ready_for_operator(&self) {
+        if self.shared.unmet().take().is_some() {
+            self.send(Command::Ready);
         }
     }
 
     /// Returns whether the node has been reported as ready.
     pub fn is_ready(&self) -> bool {
-        self.shared.missing().is_none()
+        self.shared.unmet().is_none()
     }
 
     /// Asks the service manager to keep this descriptor until the service is stopped, and to pass it to the next process under this
     /// name.
-    pub fn keep(&self, name: &'static str, fd: OwnedFd) {
-        self.order(Order::Keep(name, fd));
+    pub fn store_fd(&self, name: &'static str, fd: OwnedFd) {
+        self.send(Command::StoreFd(name, fd));
     }
 
     /// Reports that the configuration is being reloaded.
     pub fn reloading(&self) {
-        self.order(Order::Reloading);
+        self.send(Command::Reloading);
     }
 
     /// Reports that the reload is complete.
     pub fn reloaded(&self) {
-        self.order(Order::Reloaded);
+        self.send(Command::Reloaded);
     }
 
     /// Reports that the node is stopping.
     pub fn stopping(&self) {
-        self.order(Order::Stopping);
+        self.send(Command::Stopping);
     }
 
-    fn order(&self, order: Order) {
+    fn send(&self, order: Command) {
         // The thread ends only after the last handle, so sending does not fail.
-        drop(self.orders.send(order));
+        drop(self.commands.send(order));
     }
 
-    fn met(&self, what: &'static str) {
-        let mut missing = self.shared.missing();
+    fn mark_met(&self, what: &'static str) {
+        let mut missing = self.shared.unmet();
         let Some(conditions) = missing.as_mut() else { return };
         conditions.retain(|condition| *condition != what);
         if conditions.is_empty() {
             *missing = None;
-            self.order(Order::Ready);
+            self.send(Command::Ready);
         }
     }
 }
 
-impl Latch {
-    pub fn met(self) {
-        self.supervisor.met(self.what);
+impl ReadyCondition {
+    pub fn mark_met(self) {
+        self.supervisor.mark_met(self.what);
     }
 }
 
@@ -198,56 +198,56 @@ struct SupervisorThread {
     notify: Notify,
     watchdog: Option<Duration>,
     /// When the watchdog was last reset.
-    fed: Option<Instant>,
+    watchdog_fed_at: Option<Instant>,
     phase: Phase,
     /// The status that was last sent, and the time.
-    told: (String, Option<Instant>),
+    last_status: (String, Option<Instant>),
     stalled: bool,
 }
 
 impl SupervisorThread {
-    fn run(mut self, queue: &mpsc::Receiver<Order>, every: Duration) {
+    fn run(mut self, queue: &mpsc::Receiver<Command>, every: Duration) {
         let mut next = Instant::now();
         loop {
             match queue.recv_timeout(next.saturating_duration_since(Instant::now())) {
-                Ok(order) => self.obey(order),
+                Ok(order) => self.handle(order),
                 Err(RecvTimeoutError::Timeout) => {
                     next = Instant::now() + every;
-                    self.look();
+                    self.check();
                 }
                 Err(RecvTimeoutError::Disconnected) => return,
             }
         }
     }
 
-    fn obey(&mut self, order: Order) {
+    fn handle(&mut self, order: Command) {
         match order {
-            Order::Keep(name, fd) => self.notify.send(&Message::Keep(name, fd)),
-            Order::Ready if self.phase != Phase::Stopping => {
+            Command::StoreFd(name, fd) => self.notify.send(&Message::StoreFd(name, fd)),
+            Command::Ready if self.phase != Phase::Stopping => {
                 self.phase = Phase::Serving;
-                self.look();
+                self.check();
                 self.notify.send(&Message::Ready);
             }
-            Order::Ready => {}
+            Command::Ready => {}
             // The service manager would interpret the end of a reload as the end of the start. During the start or the stop it
             // expects no reload messages, so none are sent.
-            Order::Reloading if self.phase == Phase::Serving => self.notify.send(&Message::Reloading),
-            Order::Reloaded if self.phase == Phase::Serving => self.notify.send(&Message::Ready),
-            Order::Reloading | Order::Reloaded => {}
-            Order::Stopping => {
+            Command::Reloading if self.phase == Phase::Serving => self.notify.send(&Message::Reloading),
+            Command::Reloaded if self.phase == Phase::Serving => self.notify.send(&Message::Ready),
+            Command::Reloading | Command::Reloaded => {}
+            Command::Stopping => {
                 self.phase = Phase::Stopping;
                 self.notify.send(&Message::Stopping);
-                self.look();
+                self.check();
             }
-            Order::Look => self.look(),
+            Command::Check => self.check(),
         }
     }
 
-    fn look(&mut self) {
+    fn check(&mut self) {
         let now = Instant::now();
-        let (alive, trouble) = self.pulses(now);
+        let (alive, trouble) = self.check_pulses(now);
         let Description { status, progress, waits_for_others } = self.shared.describe();
-        self.tell(match trouble {
+        self.send_status(match trouble {
             Some(trouble) if status.is_empty() => trouble,
             Some(trouble) => format!("{status}; {trouble}"),
             None => status,
@@ -257,20 +257,20 @@ impl SupervisorThread {
             let is_member = !self.shared.watched().is_empty();
             if progress > *before || waits_for_others || (is_member && alive) {
                 *before = progress;
-                self.notify.send(&Message::Extend(EXTENSION));
+                self.notify.send(&Message::Extend(START_EXTENSION_TIME));
             }
         }
-        self.feed(alive, now);
+        self.feed_watchdog(alive, now);
     }
 
     /// Checks all pulses. Returns whether all threads are alive, and a description of the trouble.
-    fn pulses(&self, now: Instant) -> (bool, Option<String>) {
+    fn check_pulses(&self, now: Instant) -> (bool, Option<String>) {
         let (mut alive, mut trouble) = (true, None);
         let mut watched = self.shared.watched();
         watched.retain(|(watched, _)| !watched.pulse.is_retired());
         for (watched, judge) in watched.iter_mut() {
             let name = watched.pulse.name();
-            let verdict = judge.look(&watched.pulse.sample(), now, Thread::any_waits_for_disk);
+            let verdict = judge.check(&watched.pulse.sample(), now, Thread::any_waits_for_disk);
             match verdict {
                 Verdict::Alive => {}
                 Verdict::Slow { since } => {
@@ -290,30 +290,30 @@ impl SupervisorThread {
         (alive, trouble)
     }
 
-    fn tell(&mut self, status: String) {
-        let (before, at) = &self.told;
-        let is_fresh = at.is_some_and(|at| at.elapsed() < NUMBERS);
-        let same = if is_fresh { words(&status).eq(words(before)) } else { status == *before };
+    fn send_status(&mut self, status: String) {
+        let (before, at) = &self.last_status;
+        let is_fresh = at.is_some_and(|at| at.elapsed() < STATUS_INTERVAL_MIN);
+        let same = if is_fresh { without_digits(&status).eq(without_digits(before)) } else { status == *before };
         if !same && !status.is_empty() {
             self.notify.send(&Message::Status(status.clone()));
-            self.told = (status, Some(Instant::now()));
+            self.last_status = (status, Some(Instant::now()));
         }
     }
 
-    fn feed(&mut self, alive: bool, now: Instant) {
+    fn feed_watchdog(&mut self, alive: bool, now: Instant) {
         let newly_stalled = !alive && !std::mem::replace(&mut self.stalled, !alive);
         let Some(every) = self.watchdog else { return };
         if newly_stalled {
             self.notify.send(&Message::Stalled);
         }
-        if alive && self.fed.is_none_or(|fed| now.duration_since(fed) >= every / 3) {
-            self.fed = Some(now);
+        if alive && self.watchdog_fed_at.is_none_or(|fed| now.duration_since(fed) >= every / 3) {
+            self.watchdog_fed_at = Some(now);
             self.notify.send(&Message::Alive);
         }
     }
 }
 
 /// Returns a text without its digits.
-fn words(text: &str) -> impl Iterator<Item = char> + '_ {
+fn without_digits(text: &str) -> impl Iterator<Item = char> + '_ {
     text.chars().filter(|c| !c.is_ascii_digit())
 }

@@ -40,9 +40,9 @@ const FIELDS: [(&str, &str); 16] = [
 
 /// Returns whether stderr is connected to the journal. systemd identifies that file in the environment.
 pub(super) fn is_stderr(stderr: impl AsFd) -> bool {
-    let Ok(said) = std::env::var("JOURNAL_STREAM") else { return false };
+    let Ok(text) = std::env::var("JOURNAL_STREAM") else { return false };
     let Ok(found) = rustix::fs::fstat(stderr) else { return false };
-    said == format!("{}:{}", found.st_dev, found.st_ino)
+    text == format!("{}:{}", found.st_dev, found.st_ino)
 }
 
 /// Sends each event to the journal.
@@ -66,9 +66,9 @@ impl<S: Subscriber> Layer<S> for Journal {
 }
 
 fn encode(event: &Event<'_>, common: &[u8]) -> Vec<u8> {
-    let mut seen = Seen { fields: Vec::with_capacity(512), message: String::new(), rest: String::new() };
+    let mut seen = FieldVisitor { fields: Vec::with_capacity(512), message: String::new(), rest: String::new() };
     event.record(&mut seen);
-    let Seen { mut fields, mut message, rest } = seen;
+    let FieldVisitor { mut fields, mut message, rest } = seen;
     message.push_str(&rest);
     let metadata = event.metadata();
     fields.extend_from_slice(common);
@@ -82,14 +82,14 @@ fn encode(event: &Event<'_>, common: &[u8]) -> Vec<u8> {
     fields
 }
 
-struct Seen {
+struct FieldVisitor {
     fields: Vec<u8>,
     message: String,
     /// All fields as ` name=value`, to be appended to the message.
     rest: String,
 }
 
-impl Seen {
+impl FieldVisitor {
     fn put(&mut self, field: &Field, value: &str) {
         if field.name() == "message" {
             self.message.push_str(value);
@@ -104,7 +104,7 @@ impl Seen {
     }
 }
 
-impl Visit for Seen {
+impl Visit for FieldVisitor {
     fn record_str(&mut self, field: &Field, value: &str) {
         self.put(field, value);
     }
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_without_a_number_has_none() {
+    fn an_event_without_an_id_has_no_message_id_field() {
         assert!(!logged(|| tracing::info!(message_id = None::<&str>, "i")).contains_key("MESSAGE_ID"));
     }
 

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 /// Size of the queue.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
 /// Pause between two attempts to reach a journal that is restarting.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The number of lines that this process has dropped.
 static DROPPED: AtomicU64 = AtomicU64::new(0);
@@ -58,8 +58,13 @@ impl Relay {
     pub(super) fn start(path: &Path, node: &str) -> io::Result<Relay> {
         let socket = connect(path)?;
         let shared = Arc::new(Shared::default());
-        let sender =
-            Sender { shared: Arc::clone(&shared), path: path.to_owned(), node: node.to_owned(), socket, told: 0 };
+        let sender = Sender {
+            shared: Arc::clone(&shared),
+            path: path.to_owned(),
+            node: node.to_owned(),
+            socket,
+            reported_drops: 0,
+        };
         std::thread::Builder::new().name("journal".to_owned()).spawn(move || sender.run())?;
         Ok(Relay { shared })
     }
@@ -79,9 +84,9 @@ impl Relay {
         self.shared.changed.notify_all();
     }
 
-    /// Waits until everything is sent, but not longer than `patience`.
-    pub(super) fn flush(&self, patience: Duration) {
-        let until = Instant::now() + patience;
+    /// Waits until everything is sent, but not longer than `timeout`.
+    pub(super) fn flush(&self, timeout: Duration) {
+        let until = Instant::now() + timeout;
         let mut queue = self.shared.queue();
         while queue.sending || !queue.lines.is_empty() {
             let left = until.saturating_duration_since(Instant::now());
@@ -108,7 +113,7 @@ struct Sender {
     node: String,
     socket: UnixDatagram,
     /// The number of dropped lines that were already reported.
-    told: u64,
+    reported_drops: u64,
 }
 
 impl Sender {
@@ -117,10 +122,10 @@ impl Sender {
             let line = self.next();
             self.send(&line);
             let dropped = self.shared.dropped.load(Ordering::Relaxed);
-            if dropped > self.told {
-                let told = line::dropped(dropped - self.told, &self.node);
-                self.told = dropped;
-                self.send(&told);
+            if dropped > self.reported_drops {
+                let reported = line::dropped(dropped - self.reported_drops, &self.node);
+                self.reported_drops = dropped;
+                self.send(&reported);
             }
             self.shared.queue().sending = false;
             self.shared.changed.notify_all();
@@ -154,7 +159,7 @@ impl Sender {
                 Err(_) => {}
             }
             // The journal is restarting or does not respond. Meanwhile lines wait in the queue, or are dropped and counted.
-            std::thread::sleep(RETRY);
+            std::thread::sleep(RETRY_DELAY);
             if let Ok(socket) = connect(&self.path) {
                 self.socket = socket;
             }
@@ -213,13 +218,13 @@ mod tests {
         let dropped = relay.shared.dropped.load(Ordering::Relaxed);
         assert!(dropped > 0 && dropped < put, "{dropped}");
         // The journal reads again. All lines that were not dropped arrive in order, with the number of the others.
-        let (mut came, mut told) = (0, 0);
+        let (mut came, mut reported) = (0, 0);
         let mut last = None;
-        while came + told < put {
+        while came + reported < put {
             let fields = read(&journal);
             match fields.get("KONSUL_COUNT") {
                 Some(count) => {
-                    told += count.parse::<u64>().unwrap();
+                    reported += count.parse::<u64>().unwrap();
                     assert_eq!(fields["MESSAGE_ID"], crate::telemetry::events::LINES_DROPPED);
                 }
                 None => {
@@ -229,7 +234,7 @@ mod tests {
                 }
             }
         }
-        assert_eq!((came, told), (put - dropped, dropped));
+        assert_eq!((came, reported), (put - dropped, dropped));
         relay.put(numbered(7));
         assert!(read(&journal)["MESSAGE"].starts_with("7 "));
     }

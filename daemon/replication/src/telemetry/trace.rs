@@ -92,7 +92,7 @@ impl Parent {
     }
 
     /// Decodes a parent from another node. Returns `None` if its ids are not valid.
-    pub fn of_bytes(bytes: &[u8; Parent::BYTES]) -> Option<Parent> {
+    pub fn from_bytes(bytes: &[u8; Parent::BYTES]) -> Option<Parent> {
         let (trace, span) = bytes.split_first_chunk::<16>()?;
         Parent::remote(*trace, span.try_into().ok()?)
     }
@@ -107,16 +107,16 @@ tokio::task_local! {
 }
 
 /// The span of a request that is being answered.
-pub struct Traced(Arc<Mutex<Span>>);
+pub struct RequestSpan(Arc<Mutex<Span>>);
 
-impl Traced {
+impl RequestSpan {
     /// Runs `work` as a part of this request.
-    pub async fn around<F: Future>(&self, work: F) -> F::Output {
+    pub async fn scope<F: Future>(&self, work: F) -> F::Output {
         CURRENT.scope(Arc::clone(&self.0), work).await
     }
 
     /// Completes the span. `route` is the pattern in the table of routes, never the requested path.
-    pub fn answered(self, method: &'static str, route: &'static str, status: u16) {
+    pub fn finish(self, method: &'static str, route: &'static str, status: u16) {
         let mut span = lock(&self.0);
         span.name(format!("{method} {route}"));
         span.text("http.request.method", method);
@@ -129,16 +129,16 @@ impl Traced {
 }
 
 /// Starts the span of a new request. Returns `None` if it is not sampled. `traceparent` is called only if tracing is on.
-pub fn request<'h>(traceparent: impl FnOnce() -> Option<&'h [u8]>) -> Option<Traced> {
+pub fn request<'h>(traceparent: impl FnOnce() -> Option<&'h [u8]>) -> Option<RequestSpan> {
     if !is_on() {
         return None;
     }
-    let span = match asked(traceparent()) {
+    let span = match parse_traceparent(traceparent()) {
         SamplingRequest::Unsampled => None,
         SamplingRequest::Sampled(parent) => collect::child(parent, SpanKind::Server, "request"),
         SamplingRequest::Nothing => collect::root("request"),
     };
-    span.map(|span| Traced(Arc::new(Mutex::new(span))))
+    span.map(|span| RequestSpan(Arc::new(Mutex::new(span))))
 }
 
 /// Returns the parent of this task's spans, if it is sampled.
@@ -150,7 +150,7 @@ pub fn current() -> Option<Parent> {
 }
 
 /// Adds an attribute to the request that this task answers, if the request is sampled.
-pub fn note(key: &'static str, text: &'static str) {
+pub fn set_attribute(key: &'static str, text: &'static str) {
     if is_on() {
         // An error means that this request is not sampled.
         let _ = CURRENT.try_with(|span| lock(span).text(key, text));
@@ -179,7 +179,7 @@ pub fn sent_spans() -> u64 {
 
 /// Parses the header `version-trace-span-flags` with lower-case hexadecimal digits, see
 /// <https://www.w3.org/TR/trace-context/#traceparent-header>.
-fn asked(traceparent: Option<&[u8]>) -> SamplingRequest {
+fn parse_traceparent(traceparent: Option<&[u8]>) -> SamplingRequest {
     let parsed = || {
         let text = traceparent?;
         let (version, rest) = (from_hex::<1>(text.get(..2)?)?[0], text.get(2..)?);
@@ -230,20 +230,20 @@ mod tests {
             (String::new(), SamplingRequest::Nothing),
         ];
         for (text, expected) in table {
-            assert_eq!(asked(Some(text.as_bytes())), expected, "{text}");
+            assert_eq!(parse_traceparent(Some(text.as_bytes())), expected, "{text}");
         }
-        assert_eq!(asked(None), SamplingRequest::Nothing);
+        assert_eq!(parse_traceparent(None), SamplingRequest::Nothing);
     }
 
     #[test]
     fn a_parent_survives_encoding_and_zero_ids_are_none() {
         let parent = Parent::remote([7; 16], [8; 8]).unwrap();
-        assert_eq!(Parent::of_bytes(&parent.to_bytes()), Some(parent));
-        assert_eq!(Parent::of_bytes(&[0; Parent::BYTES]), None);
+        assert_eq!(Parent::from_bytes(&parent.to_bytes()), Some(parent));
+        assert_eq!(Parent::from_bytes(&[0; Parent::BYTES]), None);
     }
 
     #[test]
-    fn nothing_is_made_while_nothing_is_collected() {
+    fn no_spans_are_created_while_tracing_is_off() {
         assert!(request(|| panic!("nobody asks for the header")).is_none());
         assert_eq!(current(), None);
     }
@@ -255,7 +255,7 @@ mod tests {
             if let Some(place) = valid.get_mut(at) {
                 *place = byte;
             }
-            let (_, _) = (asked(Some(&bytes)), asked(Some(&valid)));
+            let (_, _) = (parse_traceparent(Some(&bytes)), parse_traceparent(Some(&valid)));
         }
     }
 }

@@ -3,9 +3,9 @@
 //! The member accepts every key, and TLS proves that the client holds it. The caller decides by the hash of the key what the client may do,
 //! so this protocol is of no use for anything that needs the certificate of a member.
 
-use super::certificate::{Facts, NODE_URI, is_node_name};
+use super::certificate::{CertInfo, NODE_URI, is_node_name};
 use super::verify::JoinTrust;
-use super::{TlsError, by_trust, dial};
+use super::{TlsError, dial, join_client_builder};
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::ring::kx_group;
@@ -78,7 +78,7 @@ impl AgentTls {
         protocol: AgentProtocol,
     ) -> io::Result<TlsStream<TcpStream>> {
         let OwnCertificate { certificate, key } = &*self.0;
-        let client = by_trust(&JoinTrust::Pinned(pin), provider())?
+        let client = join_client_builder(&JoinTrust::Pinned(pin), provider())?
             .with_client_auth_cert(vec![certificate.clone()], key.clone_key());
         dial(client.map_err(io::Error::other)?, protocol.name(), address, stream).await
     }
@@ -87,7 +87,7 @@ impl AgentTls {
 /// Returns the name and the hash of the public key in the certificate of a client. The client holds the key, and its name is only a claim.
 pub(super) fn identity(connection: &CommonState) -> io::Result<(String, [u8; 32])> {
     let shown = || {
-        let facts = Facts::of(connection.peer_certificates()?.first()?).ok()?;
+        let facts = CertInfo::of(connection.peer_certificates()?.first()?).ok()?;
         Some((facts.certified?.name, facts.spki_sha256))
     };
     let identity = shown().filter(|(name, _)| is_node_name(name));

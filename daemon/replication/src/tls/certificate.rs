@@ -16,7 +16,7 @@ const MEMBER_URI: &str = "konsul://cluster/";
 
 /// The owner of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Certified {
+pub struct CertIdentity {
     /// The node's name, from `konsul://node/NAME`.
     pub name: String,
     /// Which member it is, from `konsul://cluster/UUID/node/ID`. Certificates of the cluster's own CA carry it,
@@ -76,9 +76,9 @@ pub struct NotX509 {
 
 /// A certificate's own view of itself; nothing here is verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Facts {
+pub struct CertInfo {
     /// `None`: no node's, or ambiguous.
-    pub certified: Option<Certified>,
+    pub certified: Option<CertIdentity>,
     pub validity: Validity,
     /// SHA-256 of the subject's public key (`SubjectPublicKeyInfo`, DER).
     pub spki_sha256: [u8; 32],
@@ -90,14 +90,14 @@ pub struct Facts {
     pub hosts: Vec<String>,
 }
 
-impl Facts {
+impl CertInfo {
     /// Whether it names that CA's key as the one that signed it.
-    pub fn is_signed_by(&self, authority: &Facts) -> bool {
-        authority.key_id.is_some() && self.issuer_key_id == authority.key_id
+    pub fn is_signed_by(&self, ca: &CertInfo) -> bool {
+        ca.key_id.is_some() && self.issuer_key_id == ca.key_id
     }
 
     /// Reads a certificate.
-    pub fn of(certificate: &CertificateDer<'_>) -> Result<Facts, NotX509> {
+    pub fn of(certificate: &CertificateDer<'_>) -> Result<CertInfo, NotX509> {
         let parsed = X509Certificate::from_der(certificate);
         let (_, parsed) = parsed.map_err(|error| NotX509 { reason: error.to_string() })?;
         // Before 1970 is long ago, whatever the exact second.
@@ -113,7 +113,7 @@ impl Facts {
                 key_id = Some(id.0.to_vec());
             }
         }
-        Ok(Facts {
+        Ok(CertInfo {
             certified: certified(&parsed),
             validity: Validity { not_before_ms: ms(validity.not_before), not_after_ms: ms(validity.not_after) },
             spki_sha256: Sha256::digest(parsed.public_key().raw).into(),
@@ -140,7 +140,7 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
 }
 
 /// Exactly one name, and at most one member: two would let one node be another.
-fn certified(certificate: &X509Certificate<'_>) -> Option<Certified> {
+fn certified(certificate: &X509Certificate<'_>) -> Option<CertIdentity> {
     let names = certificate.subject_alternative_name().ok()??;
     let uris = || {
         names.value.general_names.iter().filter_map(|name| match name {
@@ -160,12 +160,12 @@ fn certified(certificate: &X509Certificate<'_>) -> Option<Certified> {
         (Some(uri), None) => Some(MemberId::parse(uri)?),
         (Some(_), Some(_)) => return None,
     };
-    Some(Certified { name, member })
+    Some(CertIdentity { name, member })
 }
 
 /// Returns the owner of the certificate that the peer presented.
-pub fn peer_of(connection: &CommonState) -> Option<Certified> {
-    Facts::of(connection.peer_certificates()?.first()?).ok()?.certified
+pub fn peer_of(connection: &CommonState) -> Option<CertIdentity> {
+    CertInfo::of(connection.peer_certificates()?.first()?).ok()?.certified
 }
 
 /// SHA-256 of a whole certificate: what people compare.
@@ -178,10 +178,10 @@ mod tests {
     use super::*;
     use rcgen::{CertificateParams, KeyPair, SanType};
 
-    fn facts(uris: &[&str]) -> Facts {
+    fn facts(uris: &[&str]) -> CertInfo {
         let mut params = CertificateParams::default();
         params.subject_alt_names = uris.iter().map(|uri| SanType::URI((*uri).try_into().unwrap())).collect();
-        Facts::of(params.self_signed(&KeyPair::generate().unwrap()).unwrap().der()).unwrap()
+        CertInfo::of(params.self_signed(&KeyPair::generate().unwrap()).unwrap().der()).unwrap()
     }
 
     #[test]
@@ -189,9 +189,9 @@ mod tests {
         let member = "konsul://cluster/07070707-0707-0707-0707-070707070707/node/9";
         let id = MemberId { cluster_id: [7; 16], node_id: 9 };
         assert_eq!(id.to_string(), member);
-        let own = Certified { name: "a".to_owned(), member: Some(id) };
+        let own = CertIdentity { name: "a".to_owned(), member: Some(id) };
         assert_eq!(facts(&["konsul://node/a", member]).certified, Some(own));
-        let brought = Certified { name: "a".to_owned(), member: None };
+        let brought = CertIdentity { name: "a".to_owned(), member: None };
         assert_eq!(facts(&["konsul://node/a", "https://else.where/"]).certified, Some(brought));
         for refused in [
             &[member][..],
@@ -208,6 +208,6 @@ mod tests {
 
     #[test]
     fn invalid_certificates_are_errors() {
-        assert!(Facts::of(&CertificateDer::from(b"text".as_slice())).is_err());
+        assert!(CertInfo::of(&CertificateDer::from(b"text".as_slice())).is_err());
     }
 }

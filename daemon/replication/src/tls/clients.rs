@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 const ALPN: &[u8] = b"http/1.1";
 /// The time between two checks of the files. New files are used when two checks find them the same: before that, an
 /// operator may still be copying them.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Files that people bring for the port of clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,7 +61,7 @@ struct Loaded {
     server: Option<Arc<ServerConfig>>,
     /// The CAs that sign the certificates of clients, from the last usable version of the file: the certificate of this
     /// node is replaced every few days, also if a CA of clients has expired meanwhile.
-    clients: Option<Arc<RootCertStore>>,
+    client_cas: Option<Arc<RootCertStore>>,
 }
 
 impl ClientTls {
@@ -74,11 +74,11 @@ impl ClientTls {
 
     /// Follows the files until `stop`.
     pub async fn run(self, stop: CancellationToken) {
-        let (mut last, mut read) = (self.stamps(), self.stamps());
+        let (mut last, mut read) = (self.file_stamps(), self.file_stamps());
         while !stop.is_cancelled() {
-            stop.run_until_cancelled(tokio::time::sleep(LOOK)).await;
+            stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
             let me = self.clone();
-            let now = tokio::task::spawn_blocking(move || me.stamps()).await.unwrap_or_default();
+            let now = tokio::task::spawn_blocking(move || me.file_stamps()).await.unwrap_or_default();
             if now == last && now != read {
                 read.clone_from(&now);
                 match self.read() {
@@ -93,7 +93,7 @@ impl ClientTls {
         }
     }
 
-    fn stamps(&self) -> Vec<Option<(u64, u64, i64, i64)>> {
+    fn file_stamps(&self) -> Vec<Option<(u64, u64, i64, i64)>> {
         let of_file = |path: &Path| {
             let found = std::fs::metadata(path).ok()?;
             Some((found.ino(), found.size(), found.mtime(), found.mtime_nsec()))
@@ -120,54 +120,54 @@ impl ClientTls {
         }
         // A client that was given an older CA finds the way to the newest by the bridges.
         let leaf = material.chain.first().cloned();
-        let chain = material.chain.into_iter().chain(material.bridges).collect();
-        let clients = loaded.clients.clone();
-        let server = self.make(chain, material.key, clients.as_ref()).map_err(io::Error::other)?;
-        self.loaded.store(Arc::new(Loaded { leaf, server: Some(Arc::clone(&server)), clients }));
+        let chain = material.chain.into_iter().chain(material.cross_signed).collect();
+        let client_cas = loaded.client_cas.clone();
+        let server = self.build(chain, material.key, client_cas.as_ref()).map_err(io::Error::other)?;
+        self.loaded.store(Arc::new(Loaded { leaf, server: Some(Arc::clone(&server)), client_cas }));
         Ok(server)
     }
 
     /// Reads the files, and uses them if all of them are good.
     fn read(&self) -> Result<(), TlsError> {
-        let clients = self.authorities()?.map(Arc::new);
+        let client_cas = self.client_cas()?.map(Arc::new);
         let Some(files) = &self.config.files else {
             // The rest is made with the next connection.
-            self.loaded.store(Arc::new(Loaded { clients, ..Loaded::default() }));
+            self.loaded.store(Arc::new(Loaded { client_cas, ..Loaded::default() }));
             return Ok(());
         };
         let chain = certificates("certificate", &files.cert_file)?;
         let key = private_key(&files.key_file)?;
         warn_if_exposed("the private key", &files.key_file);
         let leaf = chain.first().cloned();
-        let server = self.make(chain, key, clients.as_ref()).map_err(|source| match source {
-            MakeError::Tls(error) => error,
-            MakeError::Unusable(rustls::Error::InconsistentKeys(_)) => {
+        let server = self.build(chain, key, client_cas.as_ref()).map_err(|source| match source {
+            BuildError::Tls(error) => error,
+            BuildError::Unusable(rustls::Error::InconsistentKeys(_)) => {
                 TlsError::KeyMismatch { key: files.key_file.clone(), cert: files.cert_file.clone() }
             }
-            MakeError::Unusable(source) => {
+            BuildError::Unusable(source) => {
                 TlsError::Unusable { cert: files.cert_file.clone(), key: files.key_file.clone(), source }
             }
         })?;
-        self.loaded.store(Arc::new(Loaded { leaf, server: Some(server), clients }));
+        self.loaded.store(Arc::new(Loaded { leaf, server: Some(server), client_cas }));
         Ok(())
     }
 
-    fn authorities(&self) -> Result<Option<RootCertStore>, TlsError> {
+    fn client_cas(&self) -> Result<Option<RootCertStore>, TlsError> {
         let Some(path) = &self.config.client_ca_file else { return Ok(None) };
         let roots = store_of(certificates("authority", path)?);
-        roots.map(Some).map_err(|source| TlsError::Authority { path: path.clone(), source })
+        roots.map(Some).map_err(|source| TlsError::Ca { path: path.clone(), source })
     }
 
-    fn make(
+    fn build(
         &self,
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
         clients: Option<&Arc<RootCertStore>>,
-    ) -> Result<Arc<ServerConfig>, MakeError> {
+    ) -> Result<Arc<ServerConfig>, BuildError> {
         let provider = super::provider();
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
-            .map_err(MakeError::Unusable)?;
+            .map_err(BuildError::Unusable)?;
         let builder = match (clients, &self.config.client_ca_file) {
             (Some(roots), Some(path)) => {
                 let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider).build();
@@ -176,14 +176,14 @@ impl ClientTls {
             }
             _ => builder.with_no_client_auth(),
         };
-        let mut server = builder.with_single_cert(chain, key).map_err(MakeError::Unusable)?;
+        let mut server = builder.with_single_cert(chain, key).map_err(BuildError::Unusable)?;
         server.alpn_protocols = vec![ALPN.to_vec()];
         Ok(Arc::new(server))
     }
 }
 
 #[derive(Debug, thiserror::Error)]
-enum MakeError {
+enum BuildError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     #[error("use the certificate")]

@@ -1,6 +1,6 @@
 //! Certificates that people bring as files: read, checked, and named when they cannot be used.
 
-use super::certificate::{Facts, NODE_URI};
+use super::certificate::{CertInfo, NODE_URI};
 use super::secret_file::warn_if_exposed;
 use super::{Material, TlsVersion};
 use crate::text_file;
@@ -66,13 +66,13 @@ pub enum TlsError {
     #[error("use certificate {cert} with key {key}")]
     Unusable { cert: PathBuf, key: PathBuf, source: rustls::Error },
     #[error("use the CAs in {path}")]
-    Authority { path: PathBuf, source: rustls::Error },
+    Ca { path: PathBuf, source: rustls::Error },
     #[error("verify clients against the CAs in {path}")]
     ClientVerifier { path: PathBuf, source: VerifierBuilderError },
     #[error("use TLS {min_version:?} and newer")]
     Version { min_version: TlsVersion, source: rustls::Error },
     #[error("create the temporary certificate of a node that has not joined a cluster")]
-    Passing { source: rcgen::Error },
+    TemporaryCert { source: rcgen::Error },
     #[error("create the certificate of this host from its own key")]
     OwnKey { source: rcgen::Error },
 }
@@ -83,7 +83,7 @@ pub(super) fn read_all(config: &TlsConfig) -> Result<Material, TlsError> {
     let key = private_key(&config.key_file)?;
     warn_if_exposed("the private key", &config.key_file);
     let roots = certificates("authority", &config.ca_file)?;
-    Ok(Material { chain, key, roots, bridges: Vec::new() })
+    Ok(Material { chain, key, roots, cross_signed: Vec::new() })
 }
 
 fn read(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
@@ -99,27 +99,27 @@ pub(super) fn certificates(what: &'static str, path: &Path) -> Result<Vec<Certif
     if certificates.is_empty() {
         return Err(TlsError::Empty { what, path: path.to_owned(), block: "CERTIFICATE" });
     }
-    if has_unread(&bytes, certificates.len()) {
-        tracing::warn!("{}", unread_in_words(path));
+    if has_skipped(&bytes, certificates.len()) {
+        tracing::warn!("{}", skipped_message(path));
     }
     certificates.iter().try_for_each(|certificate| check_dates(what, path, certificate))?;
     Ok(certificates)
 }
 
 /// Returns a warning if the file has a certificate that is skipped. The node still starts, because the others may suffice.
-pub fn unread_certificate(path: &Path) -> Option<String> {
+pub fn skipped_cert_warning(path: &Path) -> Option<String> {
     let bytes = text_file::read_pem(path).ok()?;
-    has_unread(&bytes, CertificateDer::pem_slice_iter(&bytes).count()).then(|| unread_in_words(path))
+    has_skipped(&bytes, CertificateDer::pem_slice_iter(&bytes).count()).then(|| skipped_message(path))
 }
 
 /// Looks for the marks of more certificates than were parsed: indented, incomplete, in UTF-16, or in DER.
-fn has_unread(bytes: &[u8], parsed: usize) -> bool {
+fn has_skipped(bytes: &[u8], parsed: usize) -> bool {
     let text = String::from_utf8_lossy(bytes).replace('\0', "");
     let marks = text.lines().filter(|line| !line.starts_with('#') && line.contains("CERTIFICATE-----")).count();
     marks > 2 * parsed || text.contains("0\u{fffd}")
 }
 
-fn unread_in_words(path: &Path) -> String {
+fn skipped_message(path: &Path) -> String {
     format!(
         "{} has a certificate that is not a plain PEM block, and is skipped; convert it with `openssl x509`",
         path.display()
@@ -128,7 +128,7 @@ fn unread_in_words(path: &Path) -> String {
 
 fn check_dates(what: &'static str, path: &Path, certificate: &CertificateDer<'_>) -> Result<(), TlsError> {
     let path = path.to_owned();
-    let facts = match Facts::of(certificate) {
+    let facts = match CertInfo::of(certificate) {
         Ok(facts) => facts,
         Err(error) => return Err(TlsError::NotX509 { what, path, reason: error.reason }),
     };

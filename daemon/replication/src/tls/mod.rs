@@ -17,9 +17,11 @@ mod secret_file;
 mod verify;
 
 pub use agents::{AgentProtocol, AgentTls};
-pub use certificate::{Certified, Facts, MemberId, NODE_URI, NotX509, Validity, fingerprint, is_node_name, peer_of};
+pub use certificate::{
+    CertIdentity, CertInfo, MemberId, NODE_URI, NotX509, Validity, fingerprint, is_node_name, peer_of,
+};
 pub use clients::{ClientFiles, ClientTls, ClientTlsConfig};
-pub use files::{TlsConfig, TlsError, unread_certificate};
+pub use files::{TlsConfig, TlsError, skipped_cert_warning};
 pub use outgoing::{CheckTls, ServerTrust, connect_to_server};
 pub use secret_file::{ExposedSecret, exposed_secret, warn_if_exposed};
 pub use verify::{JoinTrust, verify_chain};
@@ -67,10 +69,10 @@ pub enum TlsVersion {
 
 impl TlsVersion {
     fn and_newer(self) -> &'static [&'static SupportedProtocolVersion] {
-        static BOTH: [&SupportedProtocolVersion; 2] = [&rustls::version::TLS13, &rustls::version::TLS12];
+        static ALL_VERSIONS: [&SupportedProtocolVersion; 2] = [&rustls::version::TLS13, &rustls::version::TLS12];
         match self {
-            TlsVersion::V1_2 => &BOTH,
-            TlsVersion::V1_3 => &BOTH[..1],
+            TlsVersion::V1_2 => &ALL_VERSIONS,
+            TlsVersion::V1_3 => &ALL_VERSIONS[..1],
         }
     }
 }
@@ -84,7 +86,7 @@ pub struct Material {
     /// The CAs that sign the nodes' certificates.
     pub roots: Vec<CertificateDer<'static>>,
     /// CAs signed by their predecessors: a joiner that pinned an older one finds the way to the newest.
-    pub bridges: Vec<CertificateDer<'static>>,
+    pub cross_signed: Vec<CertificateDer<'static>>,
 }
 
 impl Material {
@@ -96,8 +98,13 @@ impl Material {
 
 impl Clone for Material {
     fn clone(&self) -> Material {
-        let Material { chain, key, roots, bridges } = self;
-        Material { chain: chain.clone(), key: key.clone_key(), roots: roots.clone(), bridges: bridges.clone() }
+        let Material { chain, key, roots, cross_signed } = self;
+        Material {
+            chain: chain.clone(),
+            key: key.clone_key(),
+            roots: roots.clone(),
+            cross_signed: cross_signed.clone(),
+        }
     }
 }
 
@@ -109,14 +116,14 @@ pub struct Tls {
 
 /// Files that were read and found good, and are not in use yet.
 #[derive(Debug)]
-pub struct Fresh(Loaded);
+pub struct StagedTls(Loaded);
 
 #[derive(Debug, Clone)]
 enum Source {
     /// Files that people bring and renew.
     Files(TlsConfig),
     /// Whatever it was given last.
-    Given { min_version: TlsVersion },
+    InMemory { min_version: TlsVersion },
 }
 
 #[derive(Debug)]
@@ -125,13 +132,13 @@ struct Loaded {
     /// For those who have no certificate yet.
     join: Arc<ServerConfig>,
     /// `None`: this node has none either, and only talks about joining.
-    member: Option<Ends>,
+    member: Option<MemberConfigs>,
 }
 
 #[derive(Debug)]
-struct Ends {
-    certified: Certified,
-    facts: Facts,
+struct MemberConfigs {
+    certified: CertIdentity,
+    facts: CertInfo,
     material: Material,
     server: Arc<ServerConfig>,
     /// For agents.
@@ -143,7 +150,7 @@ struct Ends {
 #[derive(Debug)]
 pub enum Accepted {
     /// It has a certificate of one of our CAs.
-    Peer { stream: tokio_rustls::server::TlsStream<TcpStream>, certified: Certified },
+    Peer { stream: tokio_rustls::server::TlsStream<TcpStream>, certified: CertIdentity },
     /// It may ask to join and nothing else.
     Joiner { stream: tokio_rustls::server::TlsStream<TcpStream>, exporter: [u8; 32] },
     /// An agent. It claims this name, and holds the key whose public half has this SHA-256 (of its
@@ -157,7 +164,7 @@ pub struct JoinStream {
     pub stream: tokio_rustls::client::TlsStream<TcpStream>,
     pub exporter: [u8; 32],
     /// Owner of the peer's certificate: verified if a CA was pinned, and an unproven claim otherwise.
-    pub certified: Option<Certified>,
+    pub certified: Option<CertIdentity>,
 }
 
 impl Tls {
@@ -168,21 +175,21 @@ impl Tls {
 
     /// From memory; whether the dates are good is for the caller to know.
     pub fn of(material: &Material, min_version: TlsVersion) -> Result<Tls, TlsError> {
-        load(material, Source::Given { min_version }).map(Tls::with)
+        load(material, Source::InMemory { min_version }).map(Tls::with)
     }
 
     /// TLS for a node that has no certificate yet: it accepts joining nodes only, with a temporary certificate.
-    pub fn newcomer(min_version: TlsVersion) -> Result<Tls, TlsError> {
+    pub fn without_certificate(min_version: TlsVersion) -> Result<Tls, TlsError> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "Konsul node without a cluster");
-        let passing = |source| TlsError::Passing { source };
+        let passing = |source| TlsError::TemporaryCert { source };
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(passing)?;
         let certificate = params.self_signed(&key).map_err(passing)?;
         let (key, provider) = (PrivateKeyDer::from(key), provider());
         let config = TlsConfig::in_memory(min_version);
-        let shown = Shown { chain: vec![certificate.into()], key: &key, config: &config, provider: &provider };
+        let shown = PresentedChain { chain: vec![certificate.into()], key: &key, config: &config, provider: &provider };
         let join = shown.server(TlsVersion::V1_3, WebPkiClientVerifier::no_client_auth(), &[JOIN_ALPN])?;
-        Ok(Tls::with(Loaded { source: Source::Given { min_version }, join, member: None }))
+        Ok(Tls::with(Loaded { source: Source::InMemory { min_version }, join, member: None }))
     }
 
     fn with(loaded: Loaded) -> Tls {
@@ -190,7 +197,7 @@ impl Tls {
     }
 
     /// Reads and checks files that may take the place of those in use; uses nothing yet. They have to be this node's.
-    pub fn fresh(&self, config: TlsConfig) -> Result<Fresh, TlsError> {
+    pub fn stage(&self, config: TlsConfig) -> Result<StagedTls, TlsError> {
         let material = files::read_all(&config)?;
         let fresh = load(&material, Source::Files(config.clone()))?;
         // Peers believe the same CAs: they would turn this node away.
@@ -202,12 +209,12 @@ impl Tls {
             (Some(own), Some(found)) if own != found => {
                 Err(TlsError::OtherNode { path: config.cert_file, found, expected: own })
             }
-            (Some(_) | None, _) => Ok(Fresh(fresh)),
+            (Some(_) | None, _) => Ok(StagedTls(fresh)),
         }
     }
 
     /// Connections made from now on use this. Whether it is anything new.
-    pub fn take(&self, fresh: Fresh) -> bool {
+    pub fn activate(&self, fresh: StagedTls) -> bool {
         let shown = |loaded: &Loaded| loaded.member.as_ref().map(|ends| ends.material.fingerprints());
         let new = shown(&self.loaded.load()) != shown(&fresh.0);
         self.loaded.store(Arc::new(fresh.0));
@@ -218,7 +225,7 @@ impl Tls {
     pub fn files(&self) -> Option<TlsConfig> {
         match &self.loaded.load().source {
             Source::Files(config) => Some(config.clone()),
-            Source::Given { .. } => None,
+            Source::InMemory { .. } => None,
         }
     }
 
@@ -235,7 +242,7 @@ impl Tls {
     }
 
     /// This node's own certificate, if it has one.
-    pub fn own(&self) -> Option<Facts> {
+    pub fn own_cert(&self) -> Option<CertInfo> {
         self.loaded.load().member.as_ref().map(|ends| ends.facts.clone())
     }
 
@@ -280,7 +287,7 @@ impl Tls {
             return Ok(Accepted::Agent { stream, name, spki });
         }
         let stream = start.into_stream(Arc::clone(&ends.server)).await?;
-        let certified = named(peer_of(stream.get_ref().1))?;
+        let certified = require_identity(peer_of(stream.get_ref().1))?;
         Ok(Accepted::Peer { stream, certified })
     }
 
@@ -289,21 +296,22 @@ impl Tls {
         &self,
         address: IpAddr,
         stream: TcpStream,
-    ) -> io::Result<(tokio_rustls::client::TlsStream<TcpStream>, Certified)> {
+    ) -> io::Result<(tokio_rustls::client::TlsStream<TcpStream>, CertIdentity)> {
         let loaded = self.loaded.load_full();
         let Some(ends) = &loaded.member else {
             return Err(io::Error::other("this node has no certificate yet; it has to join a cluster first"));
         };
         let connector = TlsConnector::from(Arc::clone(&ends.client));
         let stream = connector.connect(ServerName::IpAddress(address.into()), stream).await?;
-        let certified = named(peer_of(stream.get_ref().1))?;
+        let certified = require_identity(peer_of(stream.get_ref().1))?;
         Ok((stream, certified))
     }
 }
 
 /// The client's side of a handshake with a node one wants to join; needs no certificate.
 pub async fn connect_to_join(address: IpAddr, stream: TcpStream, trust: &JoinTrust) -> io::Result<JoinStream> {
-    let stream = dial(by_trust(trust, provider())?.with_no_client_auth(), JOIN_ALPN, address, stream).await?;
+    let stream =
+        dial(join_client_builder(trust, provider())?.with_no_client_auth(), JOIN_ALPN, address, stream).await?;
     let connection = stream.get_ref().1;
     let exporter = exporter(|out| connection.export_keying_material(out, JOIN_EXPORTER, None))?;
     let certified = peer_of(connection);
@@ -311,7 +319,7 @@ pub async fn connect_to_join(address: IpAddr, stream: TcpStream, trust: &JoinTru
 }
 
 /// Begins the configuration of a client that is no member. It uses TLS 1.3 only.
-fn by_trust(
+fn join_client_builder(
     trust: &JoinTrust,
     provider: Arc<CryptoProvider>,
 ) -> io::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
@@ -359,7 +367,7 @@ fn exporter(export: impl FnOnce([u8; 32]) -> Result<[u8; 32], rustls::Error>) ->
     export([0; 32]).map_err(io::Error::other)
 }
 
-fn named(certified: Option<Certified>) -> io::Result<Certified> {
+fn require_identity(certified: Option<CertIdentity>) -> io::Result<CertIdentity> {
     certified.ok_or_else(|| {
         io::Error::other(format!("the peer's certificate contains no node name; it needs one URI SAN {NODE_URI}NAME"))
     })
@@ -368,37 +376,37 @@ fn named(certified: Option<Certified>) -> io::Result<Certified> {
 fn load(material: &Material, source: Source) -> Result<Loaded, TlsError> {
     let config = match &source {
         Source::Files(config) => config.clone(),
-        Source::Given { min_version } => TlsConfig::in_memory(*min_version),
+        Source::InMemory { min_version } => TlsConfig::in_memory(*min_version),
     };
     let nameless = || TlsError::NoName { path: config.cert_file.clone() };
     let leaf = material.chain.first().ok_or_else(nameless)?;
-    let facts = Facts::of(leaf).map_err(|error| TlsError::NotX509 {
+    let facts = CertInfo::of(leaf).map_err(|error| TlsError::NotX509 {
         what: "certificate",
         path: config.cert_file.clone(),
         reason: error.reason,
     })?;
     let certified = facts.certified.clone().ok_or_else(nameless)?;
     let roots = store_of(material.roots.iter().cloned());
-    let roots = roots.map_err(|source| TlsError::Authority { path: config.ca_file.clone(), source })?;
+    let roots = roots.map_err(|source| TlsError::Ca { path: config.ca_file.clone(), source })?;
     let (roots, provider) = (Arc::new(roots), provider());
     // A client that pinned a CA looks for it among what is presented.
-    let chain = material.chain.iter().chain(&material.bridges).chain(&material.roots).cloned().collect();
-    let to_others = Shown { chain, key: &material.key, config: &config, provider: &provider };
+    let chain = material.chain.iter().chain(&material.cross_signed).chain(&material.roots).cloned().collect();
+    let to_others = PresentedChain { chain, key: &material.key, config: &config, provider: &provider };
     let join = to_others.server(TlsVersion::V1_3, WebPkiClientVerifier::no_client_auth(), &[JOIN_ALPN])?;
     let any_key = Arc::new(AnyKey(provider.signature_verification_algorithms));
-    let to_agents = Shown { chain: to_others.chain.clone(), provider: &agents::provider(), ..to_others };
+    let to_agents = PresentedChain { chain: to_others.chain.clone(), provider: &agents::provider(), ..to_others };
     let agents = to_agents.server(TlsVersion::V1_3, any_key, &agents::AGENT_ALPN)?;
-    let to_members = Shown { chain: material.chain.clone(), ..to_others };
+    let to_members = PresentedChain { chain: material.chain.clone(), ..to_others };
     let members = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build();
     let members = members.map_err(|source| TlsError::ClientVerifier { path: config.ca_file.clone(), source })?;
     let server = to_members.server(config.min_version, members, &[])?;
     let client = to_members.client(roots)?;
-    let member = Some(Ends { certified, facts, material: material.clone(), server, agents, client });
+    let member = Some(MemberConfigs { certified, facts, material: material.clone(), server, agents, client });
     Ok(Loaded { source, join, member })
 }
 
 /// The certificates that one kind of peers sees.
-struct Shown<'a> {
+struct PresentedChain<'a> {
     chain: Vec<CertificateDer<'static>>,
     key: &'a PrivateKeyDer<'static>,
     /// Where they came from, for messages about them.
@@ -406,7 +414,7 @@ struct Shown<'a> {
     provider: &'a Arc<CryptoProvider>,
 }
 
-impl Shown<'_> {
+impl PresentedChain<'_> {
     /// The server's end. `protocols`: those of these clients; members have none.
     fn server(
         &self,

@@ -1,6 +1,6 @@
 //! TLS to servers that are no members of the cluster: health checks.
 
-use super::certificate::Facts;
+use super::certificate::CertInfo;
 use super::clients::ClientFiles;
 use super::files::{TlsError, certificates, private_key};
 use crate::telemetry::chain;
@@ -20,9 +20,9 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 /// The CAs of the system are read again after this time. Reading them takes some milliseconds.
-const ROOTS_KEPT: Duration = Duration::from_secs(300);
+const ROOTS_TTL: Duration = Duration::from_secs(300);
 
-static ROOTS: Mutex<Option<(Instant, Arc<Trusted>)>> = Mutex::new(None);
+static ROOTS: Mutex<Option<(Instant, Arc<TrustStore>)>> = Mutex::new(None);
 
 /// Which servers a client believes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum ServerTrust {
     /// Those with a certificate for their name by a CA that this system trusts.
     System,
     /// Those with a certificate for their name by one of these CAs.
-    These(Vec<CertificateDer<'static>>),
+    Cas(Vec<CertificateDer<'static>>),
     /// Every one. Neither the certificate nor the signature of the handshake is verified.
     Anyone,
 }
@@ -60,7 +60,7 @@ impl CheckTls {
     ) -> io::Result<TlsStream<TcpStream>> {
         let trust = match self.ca_file.clone() {
             _ if skips_verification => ServerTrust::Anyone,
-            Some(path) => ServerTrust::These(read(move || certificates("CA for checks", &path)).await?),
+            Some(path) => ServerTrust::Cas(read(move || certificates("CA for checks", &path)).await?),
             None => ServerTrust::System,
         };
         let own = match self.client.clone() {
@@ -107,7 +107,7 @@ async fn handshake(
     let builder = builder.map_err(io::Error::other)?;
     let verifier: Arc<dyn ServerCertVerifier> = match trust {
         ServerTrust::System => roots().await?,
-        ServerTrust::These(authorities) => Arc::new(Trusted::new(authorities)),
+        ServerTrust::Cas(authorities) => Arc::new(TrustStore::new(authorities)),
         ServerTrust::Anyone => Arc::new(Unverified),
     };
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
@@ -121,14 +121,14 @@ async fn handshake(
     TlsConnector::from(Arc::new(client)).connect(name, stream).await
 }
 
-async fn roots() -> io::Result<Arc<Trusted>> {
+async fn roots() -> io::Result<Arc<TrustStore>> {
     let kept = lock(&ROOTS).clone();
-    if let Some((_, roots)) = kept.filter(|(read, _)| read.elapsed() < ROOTS_KEPT) {
+    if let Some((_, roots)) = kept.filter(|(read, _)| read.elapsed() < ROOTS_TTL) {
         return Ok(roots);
     }
     let found = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs).await.map_err(io::Error::other)?;
-    let roots = Trusted::new(found.certs);
-    if roots.authorities.is_empty() {
+    let roots = TrustStore::new(found.certs);
+    if roots.cas.is_empty() {
         return Err(io::Error::other("this system trusts no certificate authority; install ca-certificates"));
     }
     let roots = Arc::new(roots);
@@ -138,29 +138,29 @@ async fn roots() -> io::Result<Arc<Trusted>> {
 
 /// Accepts a certificate for the server's name that a trusted CA has signed, or that is trusted itself.
 #[derive(Debug)]
-struct Trusted {
-    authorities: RootCertStore,
+struct TrustStore {
+    cas: RootCertStore,
     certificates: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Trusted {
-    fn new(certificates: Vec<CertificateDer<'static>>) -> Trusted {
-        let mut authorities = RootCertStore::empty();
-        authorities.add_parsable_certificates(certificates.iter().map(|it| CertificateDer::from(it.as_ref())));
-        Trusted { authorities, certificates, algorithms: super::provider().signature_verification_algorithms }
+impl TrustStore {
+    fn new(certificates: Vec<CertificateDer<'static>>) -> TrustStore {
+        let mut cas = RootCertStore::empty();
+        cas.add_parsable_certificates(certificates.iter().map(|it| CertificateDer::from(it.as_ref())));
+        TrustStore { cas, certificates, algorithms: super::provider().signature_verification_algorithms }
     }
 
     /// Returns whether exactly this certificate is trusted and valid now. OpenSSL marks self-signed certificates as CAs, which a chain
     /// must not begin with.
     fn contains(&self, certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
         let now_ms = now.as_secs().saturating_mul(1000);
-        let is_valid = |Facts { validity, .. }| (validity.not_before_ms..=validity.not_after_ms).contains(&now_ms);
-        self.certificates.iter().any(|known| **known == **certificate) && Facts::of(certificate).is_ok_and(is_valid)
+        let is_valid = |CertInfo { validity, .. }| (validity.not_before_ms..=validity.not_after_ms).contains(&now_ms);
+        self.certificates.iter().any(|known| **known == **certificate) && CertInfo::of(certificate).is_ok_and(is_valid)
     }
 }
 
-impl ServerCertVerifier for Trusted {
+impl ServerCertVerifier for TrustStore {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -171,13 +171,7 @@ impl ServerCertVerifier for Trusted {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let parsed = ParsedCertificate::try_from(end_entity)?;
         if !self.contains(end_entity, now) {
-            verify_server_cert_signed_by_trust_anchor(
-                &parsed,
-                &self.authorities,
-                intermediates,
-                now,
-                self.algorithms.all,
-            )?;
+            verify_server_cert_signed_by_trust_anchor(&parsed, &self.cas, intermediates, now, self.algorithms.all)?;
         }
         verify_server_name(&parsed, name)?;
         Ok(ServerCertVerified::assertion())

@@ -53,7 +53,7 @@ mod tests {
     use std::fs::Permissions;
 
     #[test]
-    fn a_secret_is_exposed_if_its_mode_and_the_way_to_it_are_open_to_all() {
+    fn a_secret_is_exposed_if_all_users_can_reach_and_read_its_file() {
         let root = tempfile::tempdir().unwrap();
         let top = fs::canonicalize(root.path()).unwrap().join("etc");
         let dir = top.join("tls");

@@ -1,6 +1,6 @@
 //! Verifies servers: members by their CA, and a cluster that this node joins by the pin in its token.
 
-use super::certificate::Facts;
+use super::certificate::CertInfo;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -15,7 +15,7 @@ pub enum JoinTrust {
     /// A chain to a CA whose public key has this SHA-256 (of its `SubjectPublicKeyInfo`).
     Pinned([u8; 32]),
     /// Nothing: it proves itself inside the connection, with the secret of a bootstrap token.
-    Proven,
+    BootstrapSecret,
 }
 
 /// Verifies a server's chain, dates and signature. Not its name: that is a node's, not a host's, and checked afterwards.
@@ -43,7 +43,7 @@ impl Verifier {
         let roots = match &self.trust {
             Trust::Roots(roots) => roots.as_ref(),
             // The proof inside the connection names the key; TLS proves that the server holds it.
-            Trust::Join(JoinTrust::Proven) => return Ok(()),
+            Trust::Join(JoinTrust::BootstrapSecret) => return Ok(()),
             Trust::Join(JoinTrust::Pinned(pin)) => {
                 pinned = anchor_of(pin, intermediates)?;
                 &pinned
@@ -58,27 +58,25 @@ impl Verifier {
 pub fn verify_chain(
     end_entity: &CertificateDer<'_>,
     between: &[CertificateDer<'_>],
-    authorities: &[CertificateDer<'static>],
+    cas: &[CertificateDer<'static>],
 ) -> Result<(), rustls::Error> {
-    let roots = store_of(authorities.iter().cloned())?;
+    let roots = store_of(cas.iter().cloned())?;
     let algorithms = super::provider().signature_verification_algorithms;
     let certificate = ParsedCertificate::try_from(end_entity)?;
     verify_server_cert_signed_by_trust_anchor(&certificate, &roots, between, UnixTime::now(), algorithms.all)
 }
 
 /// Returns a store of these CAs.
-pub(super) fn store_of(
-    authorities: impl IntoIterator<Item = CertificateDer<'static>>,
-) -> Result<RootCertStore, rustls::Error> {
+pub(super) fn store_of(cas: impl IntoIterator<Item = CertificateDer<'static>>) -> Result<RootCertStore, rustls::Error> {
     let mut roots = RootCertStore::empty();
-    authorities.into_iter().try_for_each(|authority| roots.add(authority))?;
+    cas.into_iter().try_for_each(|ca| roots.add(ca))?;
     Ok(roots)
 }
 
 /// The presented CA that the pin names; nothing else is trusted.
 fn anchor_of(pin: &[u8; 32], presented: &[CertificateDer<'_>]) -> Result<RootCertStore, rustls::Error> {
-    let is_pinned = |certificate: &&CertificateDer<'_>| Facts::of(certificate).is_ok_and(|f| f.spki_sha256 == *pin);
-    let roots = store_of(presented.iter().filter(is_pinned).map(|authority| authority.clone().into_owned()))?;
+    let is_pinned = |certificate: &&CertificateDer<'_>| CertInfo::of(certificate).is_ok_and(|f| f.spki_sha256 == *pin);
+    let roots = store_of(presented.iter().filter(is_pinned).map(|ca| ca.clone().into_owned()))?;
     match roots.is_empty() {
         true => Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)),
         false => Ok(roots),

@@ -16,7 +16,7 @@ mod topics;
 mod tests;
 
 use futures_util::future::select_all;
-use konsul_state::{Changes, Index, Watched};
+use konsul_state::{Changes, Index, WatchKind};
 use positions::Positions;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering, fence};
@@ -28,7 +28,7 @@ use topics::Topics;
 /// The topic of a query: one name of a kind, or every name with a prefix. Names of things other than keys are in lower case.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Topic {
-    table: Watched,
+    table: WatchKind,
     name: Name,
 }
 
@@ -40,12 +40,12 @@ enum Name {
 
 impl Topic {
     /// One key.
-    pub fn key(table: Watched, key: &[u8]) -> Topic {
+    pub fn key(table: WatchKind, key: &[u8]) -> Topic {
         Topic { table, name: Name::Key(key.into()) }
     }
 
     /// Every key with this prefix.
-    pub fn prefix(table: Watched, prefix: &[u8]) -> Topic {
+    pub fn prefix(table: WatchKind, prefix: &[u8]) -> Topic {
         Topic { table, name: Name::Prefix(prefix.into()) }
     }
 }
@@ -75,8 +75,8 @@ pub struct LastChange {
 struct Shared {
     /// How many watches there are.
     waiting: AtomicUsize,
-    /// By number of [`Watched`].
-    topics: [Topics; Watched::COUNT],
+    /// By number of [`WatchKind`].
+    topics: [Topics; WatchKind::COUNT],
     positions: Positions,
     /// The index published with the last change of the records about the cluster itself.
     cluster: Sender<Index>,
@@ -114,7 +114,7 @@ impl Watches {
 
     /// After a commit: the state is now at `applied`, and this changed. Called by the one thread that applies.
     pub fn publish(&self, applied: Index, changes: &Changes) {
-        // The fence pairs with the one in `on`: either this thread sees the registration, or its owner sees the commit.
+        // The fence pairs with the one in `subscribe`: either this thread sees the registration, or its owner sees the commit.
         fence(Ordering::SeqCst);
         if self.shared.waiting.load(Ordering::SeqCst) > 0 && !changes.is_empty() {
             self.shared.wake(applied, changes);
@@ -138,17 +138,17 @@ impl Watches {
 
     /// Waits until the state is at `index` or beyond.
     pub async fn applied_at_least(&self, index: Index) {
-        self.shared.positions.reached(index).await;
+        self.shared.positions.wait_for(index).await;
     }
 
     /// The callers of the entries up to `index` are answered before the state is committed.
-    pub(crate) fn answers(&self, index: Index) {
-        self.shared.positions.answers(index);
+    pub(crate) fn mark_acked(&self, index: Index) {
+        self.shared.positions.mark_acked(index);
     }
 
     /// Names the thread that commits the state. It is unparked when a task begins to wait for an index.
-    pub(crate) fn are_published_by(&self, thread: Thread) {
-        self.shared.positions.are_advanced_by(thread);
+    pub(crate) fn set_committer(&self, thread: Thread) {
+        self.shared.positions.set_committer(thread);
     }
 
     /// Returns whether a task waits for this index, or for an earlier one.
@@ -157,12 +157,12 @@ impl Watches {
     }
 
     /// Waits until the state has every write that this node answered.
-    pub async fn applied_what_was_answered(&self) {
-        self.shared.positions.reached_what_was_answered().await;
+    pub async fn until_acked_applied(&self) {
+        self.shared.positions.until_acked_applied().await;
     }
 
     /// Registers for these topics; look at the state after this, never before.
-    pub fn on(&self, topics: Vec<Topic>) -> Watch {
+    pub fn subscribe(&self, topics: Vec<Topic>) -> Watch {
         self.shared.waiting.fetch_add(1, Ordering::SeqCst);
         let register = |topic: Topic| {
             let subscribers = self.shared.of(topic.table).register(&topic.name);
@@ -177,7 +177,7 @@ impl Watches {
 
     /// Changes whenever a join token, one of the cluster's own records or the mark of a node may have. Register, then
     /// look at the state, then wait.
-    pub fn on_cluster(&self) -> Receiver<Index> {
+    pub fn subscribe_cluster(&self) -> Receiver<Index> {
         self.shared.cluster.subscribe()
     }
 
@@ -240,7 +240,7 @@ impl Drop for Watch {
 }
 
 impl Shared {
-    fn of(&self, table: Watched) -> &Topics {
+    fn of(&self, table: WatchKind) -> &Topics {
         &self.topics[table.number()]
     }
 
@@ -250,7 +250,7 @@ impl Shared {
         if changes.all {
             self.topics.iter().for_each(|topics| topics.collect_all(&mut touched));
         } else {
-            self.of(Watched::Kv).collect(&changes.keys, &changes.trees, &mut touched);
+            self.of(WatchKind::Kv).collect(&changes.keys, &changes.trees, &mut touched);
             for (table, name) in &changes.rows {
                 self.of(*table).collect(std::slice::from_ref(name), &[], &mut touched);
             }

@@ -11,13 +11,13 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 /// How long a read waits for the commit of a write that was answered. Only a full or frozen disk takes longer.
-const SHOWN_WITHIN: Duration = Duration::from_millis(100);
+const COMMIT_WAIT_MAX: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct Positions {
     applied: AtomicU64,
     /// The last index whose callers were answered before the state was committed.
-    answered: AtomicU64,
+    acked: AtomicU64,
     /// The lowest index that a task waits for; `u64::MAX` without any task.
     lowest: AtomicU64,
     queue: Mutex<Queue>,
@@ -41,7 +41,7 @@ impl Default for Positions {
     fn default() -> Positions {
         Positions {
             applied: AtomicU64::new(0),
-            answered: AtomicU64::new(0),
+            acked: AtomicU64::new(0),
             lowest: AtomicU64::new(u64::MAX),
             queue: Mutex::default(),
         }
@@ -53,7 +53,7 @@ impl Positions {
         Index::new(self.applied.load(Ordering::SeqCst))
     }
 
-    pub(super) async fn reached(&self, index: Index) {
+    pub(super) async fn wait_for(&self, index: Index) {
         if self.applied() >= index {
             return;
         }
@@ -64,7 +64,7 @@ impl Positions {
         reached.await.unwrap_or(());
     }
 
-    pub(super) fn are_advanced_by(&self, thread: Thread) {
+    pub(super) fn set_committer(&self, thread: Thread) {
         lock(&self.queue).committer = Some(thread);
     }
 
@@ -72,15 +72,15 @@ impl Positions {
         self.lowest.load(Ordering::SeqCst) <= index.get()
     }
 
-    pub(super) fn answers(&self, index: Index) {
-        self.answered.store(index.get(), Ordering::SeqCst);
+    pub(super) fn mark_acked(&self, index: Index) {
+        self.acked.store(index.get(), Ordering::SeqCst);
     }
 
-    pub(super) async fn reached_what_was_answered(&self) {
-        let answered = Index::new(self.answered.load(Ordering::SeqCst));
-        if self.applied() < answered && timeout(SHOWN_WITHIN, self.reached(answered)).await.is_err() {
+    pub(super) async fn until_acked_applied(&self) {
+        let answered = Index::new(self.acked.load(Ordering::SeqCst));
+        if self.applied() < answered && timeout(COMMIT_WAIT_MAX, self.wait_for(answered)).await.is_err() {
             // The next reads do not wait for this disk.
-            self.answered.store(0, Ordering::SeqCst);
+            self.acked.store(0, Ordering::SeqCst);
         }
     }
 
@@ -111,7 +111,7 @@ impl Positions {
         let is_first = index < self.lowest.load(Ordering::SeqCst);
         self.store_lowest(&queue);
         // For a later index, the thread looks at `lowest` after it has applied the entries.
-        if is_first && index <= self.answered.load(Ordering::SeqCst) {
+        if is_first && index <= self.acked.load(Ordering::SeqCst) {
             queue.committer.iter().for_each(Thread::unpark);
         }
         let is_reached = self.applied.load(Ordering::SeqCst) >= index;

@@ -4,11 +4,11 @@ use super::*;
 use futures_util::FutureExt as _;
 
 fn key(name: &str) -> Vec<Topic> {
-    vec![Topic::key(Watched::Kv, name.as_bytes())]
+    vec![Topic::key(WatchKind::Kv, name.as_bytes())]
 }
 
 fn prefix(name: &str) -> Vec<Topic> {
-    vec![Topic::prefix(Watched::Kv, name.as_bytes())]
+    vec![Topic::prefix(WatchKind::Kv, name.as_bytes())]
 }
 
 fn changed(keys: &[&str]) -> Changes {
@@ -23,7 +23,7 @@ fn fired(watch: &mut Watch) -> bool {
 #[test]
 fn a_change_between_registration_and_the_first_wait_is_not_lost() {
     let watches = Watches::new();
-    let mut watch = watches.on(key("a"));
+    let mut watch = watches.subscribe(key("a"));
     assert!(!fired(&mut watch));
     watches.publish(Index::new(5), &changed(&["a"]));
     assert!(fired(&mut watch));
@@ -34,7 +34,7 @@ fn a_change_between_registration_and_the_first_wait_is_not_lost() {
 #[tokio::test]
 async fn a_sleeping_waiter_is_woken() {
     let watches = Watches::new();
-    let mut watch = watches.on(key("a"));
+    let mut watch = watches.subscribe(key("a"));
     let task = tokio::spawn(async move {
         watch.changed().await;
         watch.last_change().at()
@@ -48,15 +48,15 @@ async fn a_sleeping_waiter_is_woken() {
 #[test]
 fn a_key_wakes_only_its_own_waiters() {
     let watches = Watches::new();
-    let mut a = watches.on(key("a"));
-    let mut ab = watches.on(key("ab"));
+    let mut a = watches.subscribe(key("a"));
+    let mut ab = watches.subscribe(key("ab"));
     watches.publish(Index::new(1), &changed(&["ab", "b"]));
     assert!(!fired(&mut a));
     assert!(fired(&mut ab));
 }
 
 #[test]
-fn a_prefix_is_a_prefix_of_bytes() {
+fn prefixes_are_matched_bytewise() {
     let watches = Watches::new();
     let table = [
         ("", true),
@@ -68,7 +68,7 @@ fn a_prefix_is_a_prefix_of_bytes() {
         ("b", false),
         ("a/c", false),
     ];
-    let mut registered: Vec<_> = table.iter().map(|(p, hit)| (watches.on(prefix(p)), *p, *hit)).collect();
+    let mut registered: Vec<_> = table.iter().map(|(p, hit)| (watches.subscribe(prefix(p)), *p, *hit)).collect();
     watches.publish(Index::new(1), &changed(&["a/bc"]));
     for (watch, name, hit) in &mut registered {
         assert_eq!(fired(watch), *hit, "prefix {name:?}");
@@ -89,7 +89,7 @@ fn a_deleted_tree_wakes_every_watch_inside_and_around_it() {
         (prefix("a/b/"), true),
         (prefix("b"), false),
     ];
-    let mut registered: Vec<_> = table.map(|(target, hit)| (watches.on(target.clone()), target, hit)).into();
+    let mut registered: Vec<_> = table.map(|(target, hit)| (watches.subscribe(target.clone()), target, hit)).into();
     watches.publish(Index::new(1), &Changes { trees: vec![(*b"a/").into()], ..Changes::default() });
     for (watch, target, hit) in &mut registered {
         assert_eq!(fired(watch), *hit, "{target:?}");
@@ -99,7 +99,7 @@ fn a_deleted_tree_wakes_every_watch_inside_and_around_it() {
 #[tokio::test]
 async fn a_watch_for_several_topics_is_woken_by_each_of_them() {
     let watches = Watches::new();
-    let mut watch = watches.on([key("a"), prefix("x/"), key("b")].concat());
+    let mut watch = watches.subscribe([key("a"), prefix("x/"), key("b")].concat());
     for (index, changes) in [(1, ["x/1"]), (2, ["b"]), (3, ["a"])] {
         let publisher = watches.clone();
         assert!(!fired(&mut watch));
@@ -115,14 +115,14 @@ async fn a_watch_for_several_topics_is_woken_by_each_of_them() {
     watches.publish(Index::new(4), &changed(&["c", "x"]));
     assert!(!fired(&mut watch));
     drop(watch);
-    assert!(watches.shared.of(Watched::Kv).is_empty());
+    assert!(watches.shared.of(WatchKind::Kv).is_empty());
 }
 
 #[test]
 fn a_restore_wakes_every_watch() {
     let watches = Watches::new();
-    let mut one = watches.on(key("a"));
-    let mut two = watches.on(prefix("x/"));
+    let mut one = watches.subscribe(key("a"));
+    let mut two = watches.subscribe(prefix("x/"));
     watches.publish(Index::new(1), &Changes { all: true, ..Changes::default() });
     assert!(fired(&mut one) && fired(&mut two));
 }
@@ -130,8 +130,8 @@ fn a_restore_wakes_every_watch() {
 #[test]
 fn a_watch_of_the_cluster_is_woken_by_its_changes_only() {
     let watches = Watches::new();
-    let mut cluster = watches.on_cluster();
-    let mut key = watches.on(key("a"));
+    let mut cluster = watches.subscribe_cluster();
+    let mut key = watches.subscribe(key("a"));
     watches.publish(Index::new(1), &changed(&["a"]));
     assert!(!cluster.has_changed().unwrap() && fired(&mut key));
     watches.publish(Index::new(2), &Changes { cluster: true, ..Changes::default() });
@@ -144,16 +144,16 @@ fn a_watch_of_the_cluster_is_woken_by_its_changes_only() {
 #[test]
 fn a_dropped_watch_leaves_nothing_behind() {
     let watches = Watches::new();
-    let one = watches.on(prefix("x/"));
-    let mut two = watches.on(prefix("x/"));
-    let three = watches.on(key("k"));
+    let one = watches.subscribe(prefix("x/"));
+    let mut two = watches.subscribe(prefix("x/"));
+    let three = watches.subscribe(key("k"));
     assert_eq!(watches.waiting(), 3);
     drop(one);
     watches.publish(Index::new(1), &changed(&["x/1"]));
     assert!(fired(&mut two), "the other registration stays");
     drop((two, three));
     assert_eq!(watches.waiting(), 0);
-    assert!(watches.shared.of(Watched::Kv).is_empty());
+    assert!(watches.shared.of(WatchKind::Kv).is_empty());
 }
 
 #[test]
@@ -184,7 +184,7 @@ fn no_wake_up_is_lost_between_threads() {
             runtime.spawn(async move {
                 for round in 1..=500u64 {
                     let target = if n % 2 == 0 { key("k") } else { prefix("") };
-                    let mut watch = watches.on(target);
+                    let mut watch = watches.subscribe(target);
                     // Look; sleep only if the state is not there yet. A lost wake-up hangs the test.
                     while state.load(Ordering::SeqCst) < round {
                         watch.changed().await;
@@ -210,13 +210,13 @@ fn no_wake_up_is_lost_between_threads() {
 #[tokio::test]
 async fn a_read_waits_for_an_answered_write_until_the_disk_takes_too_long() {
     let watches = Watches::new();
-    watches.answers(Index::new(5));
-    let mut read = Box::pin(watches.applied_what_was_answered());
+    watches.mark_acked(Index::new(5));
+    let mut read = Box::pin(watches.until_acked_applied());
     assert!(read.as_mut().now_or_never().is_none());
     watches.publish(Index::new(5), &Changes::default());
     assert!(read.now_or_never().is_some());
 
-    watches.answers(Index::new(6));
-    watches.applied_what_was_answered().await;
-    assert!(watches.applied_what_was_answered().now_or_never().is_some());
+    watches.mark_acked(Index::new(6));
+    watches.until_acked_applied().await;
+    assert!(watches.until_acked_applied().now_or_never().is_some());
 }

@@ -15,7 +15,7 @@ impl Invariant for AckedWriteSurvives {
         "acked_write_survives"
     }
 
-    fn see(&mut self, event: &Event) -> Result<(), String> {
+    fn check(&mut self, event: &Event) -> Result<(), String> {
         match event {
             Event::WriteBegan { key, number } => {
                 self.written.entry(key.clone()).or_default().0 = *number;

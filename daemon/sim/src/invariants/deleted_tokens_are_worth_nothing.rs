@@ -15,7 +15,7 @@ impl Invariant for DeletedTokensAreWorthNothing {
         "deleted_tokens_are_worth_nothing"
     }
 
-    fn see(&mut self, event: &Event) -> Result<(), String> {
+    fn check(&mut self, event: &Event) -> Result<(), String> {
         match event {
             Event::TokenDeleted { token } => drop(self.deleted.insert(*token)),
             Event::TokenShown { token, number } if self.deleted.contains(token) => {

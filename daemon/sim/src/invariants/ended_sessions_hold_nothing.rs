@@ -10,7 +10,7 @@ impl Invariant for EndedSessionsHoldNothing {
         "ended_sessions_hold_nothing"
     }
 
-    fn see(&mut self, event: &Event) -> Result<(), String> {
+    fn check(&mut self, event: &Event) -> Result<(), String> {
         let Event::SessionEnded { node, session, holds: 1.. } = event else { return Ok(()) };
         Err(format!("on node {node} session {session:x} has ended and holds a key"))
     }

@@ -10,7 +10,7 @@ impl Invariant for GuardedWritesAreJudged {
         "guarded_writes_are_judged"
     }
 
-    fn see(&mut self, event: &Event) -> Result<(), String> {
+    fn check(&mut self, event: &Event) -> Result<(), String> {
         let Event::WrittenWithoutToken { node, index, is_guarded: true } = event else { return Ok(()) };
         Err(format!("node {node} applied a write of a client without a token at {index}, where access control is on"))
     }

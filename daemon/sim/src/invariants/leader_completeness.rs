@@ -14,7 +14,7 @@ impl Invariant for LeaderCompleteness {
         "leader_completeness"
     }
 
-    fn see(&mut self, event: &Event) -> Result<(), String> {
+    fn check(&mut self, event: &Event) -> Result<(), String> {
         match event {
             Event::Applied { index, leader, .. } => {
                 let committed = self.committed.entry(*leader).or_default();

@@ -14,7 +14,7 @@ impl Invariant for LogMatching {
         "log_matching"
     }
 
-    fn see(&mut self, event: &Event) -> Result<(), String> {
+    fn check(&mut self, event: &Event) -> Result<(), String> {
         let Event::Applied { node, index, leader, content } = event else { return Ok(()) };
         let (first_leader, first_content, first) = self.applied.entry(*index).or_insert((*leader, *content, *node));
         if (*first_leader, *first_content) == (*leader, *content) {

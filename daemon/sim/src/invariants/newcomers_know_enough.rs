@@ -15,7 +15,7 @@ impl Invariant for NewcomersKnowEnough {
         "newcomers_know_enough"
     }
 
-    fn see(&mut self, event: &Event) -> Result<(), String> {
+    fn check(&mut self, event: &Event) -> Result<(), String> {
         match event {
             Event::Admitted { node, index } => {
                 self.admitted.entry(*node).or_insert(*index);

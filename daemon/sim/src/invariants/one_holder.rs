@@ -15,7 +15,7 @@ impl Invariant for OneHolder {
         "one_holder"
     }
 
-    fn see(&mut self, event: &Event) -> Result<(), String> {
+    fn check(&mut self, event: &Event) -> Result<(), String> {
         match event {
             Event::LockTaken { session, token } => {
                 if let Some(holder) = self.holder.filter(|holder| holder != session) {

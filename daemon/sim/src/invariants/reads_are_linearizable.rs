@@ -17,7 +17,7 @@ impl Invariant for ReadsAreLinearizable {
         "reads_are_linearizable"
     }
 
-    fn see(&mut self, event: &Event) -> Result<(), String> {
+    fn check(&mut self, event: &Event) -> Result<(), String> {
         match event {
             Event::WriteBegan { key, number } => {
                 self.known.entry(key.clone()).or_default().0 = *number;

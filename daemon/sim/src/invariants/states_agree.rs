@@ -14,7 +14,7 @@ impl Invariant for StatesAgree {
         "states_agree"
     }
 
-    fn see(&mut self, event: &Event) -> Result<(), String> {
+    fn check(&mut self, event: &Event) -> Result<(), String> {
         let Event::State { node, index, digest } = event else { return Ok(()) };
         let (first, same) = self.digests.entry(*index).or_insert((*node, *digest));
         if same == digest {

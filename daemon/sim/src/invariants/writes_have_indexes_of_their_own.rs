@@ -14,7 +14,7 @@ impl Invariant for WritesHaveIndexesOfTheirOwn {
         "writes_have_indexes_of_their_own"
     }
 
-    fn see(&mut self, event: &Event) -> Result<(), String> {
+    fn check(&mut self, event: &Event) -> Result<(), String> {
         let Event::RowWritten { key, index, number } = event else { return Ok(()) };
         let first = *self.written.entry((key.clone(), *index)).or_insert(*number);
         if first == *number {

@@ -15,7 +15,7 @@ const SEED: u64 = 0x6b6f_6e73_756c;
 
 /// Returns a state with keys, a cluster, and a log position.
 fn state(dir: &Path, keys: u64) -> Scratch {
-    let scratch = Scratch::make(dir).unwrap();
+    let scratch = Scratch::create(dir).unwrap();
     let mut batch = scratch.store().batch().unwrap();
     let encoded = |command: &Command<'_>| {
         let mut bytes = Vec::new();

@@ -181,14 +181,14 @@ impl CheckFields {
             name: self.name.clone(),
             notes: self.notes.clone(),
             service_id: self.service_id.clone(),
-            status: CheckStatus::of_word(&self.status),
+            status: CheckStatus::from_word(&self.status),
             job,
         })
     }
 
     /// Rejects an unknown status with the message `text`.
     pub(super) fn refuse_status(&self, table: Value<'_>, text: &str) -> Result<(), Wrong> {
-        let is_known = self.status.is_empty() || CheckStatus::of_word(&self.status).is_some();
+        let is_known = self.status.is_empty() || CheckStatus::from_word(&self.status).is_some();
         if is_known { Ok(()) } else { Err(invalid(table, "Status", text)) }
     }
 

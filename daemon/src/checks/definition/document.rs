@@ -189,7 +189,7 @@ fn toml_value(to: &mut Converted, value: &Spanned<DeValue<'_>>) -> Result<(), Un
 }
 
 fn of_hcl(text: &str) -> Result<Converted, Unreadable> {
-    let members = hcl::parse(text, hcl::Dialect::Definitions).map_err(|hcl::Mistake { at, why }| Unreadable {
+    let members = hcl::parse(text, hcl::Dialect::Definitions).map_err(|hcl::SyntaxError { at, why }| Unreadable {
         line: line_of(text, at),
         why: format!("not valid HCL: {why}"),
     })?;

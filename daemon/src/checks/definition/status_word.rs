@@ -9,7 +9,7 @@ pub(crate) fn serialize<S: Serializer>(status: &CheckStatus, to: S) -> Result<S:
 
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<CheckStatus, D::Error> {
     let word = String::deserialize(from)?;
-    CheckStatus::of_word(&word).ok_or_else(|| de::Error::custom("unknown status of a check"))
+    CheckStatus::from_word(&word).ok_or_else(|| de::Error::custom("unknown status of a check"))
 }
 
 /// The same for a status that may be absent.
@@ -21,6 +21,6 @@ pub(crate) mod optional {
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<CheckStatus>, D::Error> {
-        Ok(CheckStatus::of_word(&String::deserialize(from)?))
+        Ok(CheckStatus::from_word(&String::deserialize(from)?))
     }
 }

@@ -392,7 +392,7 @@ async fn a_trusted_self_signed_certificate_needs_its_name_its_dates_and_its_key(
     .enumerate()
     {
         let stream = tokio::net::TcpStream::connect(serve_tls(presented.clone(), key).await).await.unwrap();
-        let trust = crate::tls::ServerTrust::These(vec![valid.clone(), expired.clone()]);
+        let trust = crate::tls::ServerTrust::Cas(vec![valid.clone(), expired.clone()]);
         let connected = crate::tls::connect_to_server(name, stream, trust, b"").await;
         assert_eq!(connected.is_ok(), is_accepted, "case {at}: {:?}", connected.err());
     }

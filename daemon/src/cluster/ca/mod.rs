@@ -11,7 +11,7 @@ pub use csr::{CsrError, ProvenKey};
 pub use record::{BRIDGES_KEY, Bridge, CaRecord, Generation, KEY, RotationError, Stage};
 pub use sealing::{SealingError, SealingKey, SealingKeyId, SealingKeys};
 
-use crate::tls::{self, Facts, MemberId, NODE_URI, Validity, is_node_name};
+use crate::tls::{self, CertInfo, MemberId, NODE_URI, Validity, is_node_name};
 use konsul_api::time::millis;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -57,7 +57,7 @@ pub enum CaError {
 /// A CA with its private key, which can sign.
 pub struct Ca {
     certificate: CertificateDer<'static>,
-    facts: Facts,
+    facts: CertInfo,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -106,7 +106,7 @@ impl Ca {
     }
 
     fn of(certificate: CertificateDer<'static>, key: KeyPair) -> Result<Ca, CaError> {
-        let facts = Facts::of(&certificate).map_err(CaError::Certificate)?;
+        let facts = CertInfo::of(&certificate).map_err(CaError::Certificate)?;
         if spki_sha256(&key) != facts.spki_sha256 {
             return Err(CaError::OtherKey);
         }

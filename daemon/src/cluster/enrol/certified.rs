@@ -7,7 +7,7 @@ use crate::cluster::audit::Refusal;
 use crate::cluster::datacenter::ToldDatacenter;
 use crate::cluster::{JoinAnswer, JoinRequest};
 use crate::peer::{Encryption, PeerIdentity};
-use crate::raft::{AdmitError, ToldVersion};
+use crate::raft::{AdmitError, ReportedVersion};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
 use konsul_state::JoinRole;
@@ -31,7 +31,7 @@ impl Enroller {
 
     async fn decide_certified(&self, request: JoinRequest) -> JoinAnswer {
         let consensus = &self.parts.consensus;
-        match consensus.cluster_version().map(|version| request.understands.misfit(version)) {
+        match consensus.cluster_version().map(|version| request.understands.incompatibility(version)) {
             Ok(None) => {}
             Ok(Some(why)) => return JoinAnswer::Refused { why },
             Err(error) => return JoinAnswer::Refused { why: chain(&error) },
@@ -51,7 +51,7 @@ impl Enroller {
                             cluster_id,
                             epoch,
                             node_id,
-                            cluster_version: ToldVersion(version),
+                            cluster_version: ReportedVersion(version),
                             datacenter,
                         }
                     }

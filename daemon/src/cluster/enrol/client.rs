@@ -8,7 +8,7 @@ use crate::cluster::take_over::ToldFork;
 use crate::cluster::token::{Bound, Purpose, Signer, Token, prove, public_key};
 use crate::peer::{self, EnrolError};
 use crate::raft::SupportedVersions;
-use crate::tls::{Certified, Facts, JoinTrust, Material, MemberId, verify_chain};
+use crate::tls::{CertIdentity, CertInfo, JoinTrust, Material, MemberId, verify_chain};
 use konsul_state::{DecodeError, JoinRole};
 use rcgen::KeyPair;
 use rustls::pki_types::CertificateDer;
@@ -114,7 +114,7 @@ pub async fn ask(token: &Token, address: &str, me: &Applicant) -> Result<Answer,
     let body = me.request(token)?.encode();
     let trust = match token.purpose() {
         Purpose::Join { pin } | Purpose::Agent { pin } => JoinTrust::Pinned(pin),
-        Purpose::Bootstrap { .. } => JoinTrust::Proven,
+        Purpose::Bootstrap { .. } => JoinTrust::BootstrapSecret,
     };
     let request = |exporter: &[u8; 32]| {
         let proof = prove(token, Signer::Asker, Bound { exporter, request: &body });
@@ -124,11 +124,11 @@ pub async fn ask(token: &Token, address: &str, me: &Applicant) -> Result<Answer,
     let enrolled = enrolled.map_err(|source| AskError::Ask { address: address.to_owned(), source })?;
     let address = enrolled.address;
     let malformed = |source| AskError::Malformed { address, source };
-    let envelope = Envelope::decode(&enrolled.answer).map_err(malformed)?;
+    let envelope = Envelope::decode(&enrolled.payload).map_err(malformed)?;
     let answer = EnrolAnswer::decode(envelope.body).map_err(malformed)?;
     let proven = match trust {
         JoinTrust::Pinned(_) => true,
-        JoinTrust::Proven => envelope.is_proven(&public_key(token), Signer::Answerer, &enrolled.exporter),
+        JoinTrust::BootstrapSecret => envelope.is_proven(&public_key(token), Signer::Answerer, &enrolled.exporter),
     };
     match answer {
         // A redirection is only a hint: the next node has to prove itself as well. A refusal grants nothing.
@@ -146,27 +146,34 @@ pub async fn ask(token: &Token, address: &str, me: &Applicant) -> Result<Answer,
 
 /// Checks the granted membership and certificate against the request and the token.
 fn check(granted: Granted, trust: &JoinTrust, me: &Applicant, address: SocketAddr) -> Result<Answer, AskError> {
-    let Granted { cluster_id, epoch, node_id, signed: Signed { chain, roots, bridges }, datacenter, fork, .. } =
-        granted;
+    let Granted {
+        cluster_id,
+        epoch,
+        node_id,
+        signed: Signed { chain, roots, bridges: cross_signed },
+        datacenter,
+        fork,
+        ..
+    } = granted;
     let other = |what| AskError::Granted { address, what };
     let leaf = chain.first().ok_or_else(|| other("no certificate"))?;
-    let facts = Facts::of(leaf).map_err(|_| other("something that is not a certificate"))?;
+    let facts = CertInfo::of(leaf).map_err(|_| other("something that is not a certificate"))?;
     if facts.spki_sha256 != ca::spki_sha256(&me.key) {
         return Err(other("a certificate for another key"));
     }
     let member = Some(MemberId { cluster_id, node_id });
-    if facts.certified != Some(Certified { name: me.name.clone(), member }) {
+    if facts.certified != Some(CertIdentity { name: me.name.clone(), member }) {
         return Err(other("a certificate for another node"));
     }
     let anchors: Vec<CertificateDer<'static>> = match trust {
         JoinTrust::Pinned(pin) => {
-            let pinned = |authority: &&CertificateDer<'_>| Facts::of(authority).is_ok_and(|f| f.spki_sha256 == *pin);
-            roots.iter().chain(&bridges).filter(pinned).cloned().collect()
+            let pinned = |authority: &&CertificateDer<'_>| CertInfo::of(authority).is_ok_and(|f| f.spki_sha256 == *pin);
+            roots.iter().chain(&cross_signed).filter(pinned).cloned().collect()
         }
-        JoinTrust::Proven => roots.clone(),
+        JoinTrust::BootstrapSecret => roots.clone(),
     };
-    verify_chain(leaf, &bridges, &anchors).map_err(|source| AskError::Chain { address, source })?;
+    verify_chain(leaf, &cross_signed, &anchors).map_err(|source| AskError::Chain { address, source })?;
     let key = rustls::pki_types::PrivateKeyDer::Pkcs8(me.key.serialize_der().into());
-    let material = Material { chain, key, roots, bridges };
+    let material = Material { chain, key, roots, cross_signed };
     Ok(Answer::Admitted(Box::new(Admitted { cluster_id, epoch, node_id, material, datacenter, fork })))
 }

@@ -12,7 +12,7 @@ use crate::cluster::datacenter::ToldDatacenter;
 use crate::cluster::identity::Signed;
 use crate::cluster::take_over::ToldFork;
 use crate::cluster::token::{Bound, PROOF_BYTES, Signer, verify_proof};
-use crate::raft::{SupportedVersions, ToldVersion};
+use crate::raft::{ReportedVersion, SupportedVersions};
 use konsul_state::{
     Decode, DecodeError, Encode, JoinRole, Reader, Writer, decode_versioned, encode_versioned, encoded, fields,
     variants,
@@ -90,7 +90,7 @@ pub struct Granted {
     pub signed: Signed,
     /// Addresses of the members, `host:port`.
     pub contacts: Vec<String>,
-    pub cluster_version: ToldVersion,
+    pub cluster_version: ReportedVersion,
     pub datacenter: ToldDatacenter,
     /// Sent only after a datacenter.
     pub fork: ToldFork,
@@ -232,7 +232,7 @@ mod tests {
                 bridges: vec![certificate(4)],
             },
             contacts: vec!["h:1".to_owned()],
-            cluster_version: ToldVersion(3),
+            cluster_version: ReportedVersion(3),
             datacenter: ToldDatacenter(None),
             fork: ToldFork(None),
         };
@@ -265,7 +265,7 @@ mod tests {
         let body = b"abcdefgh\x02n4\x03h:1\x0ahttp://h:2\x01\x03\x01\x02\x03";
         assert_eq!(
             EnrolRequest::decode(body),
-            Ok(EnrolRequest { understands: SupportedVersions::UNSAID, ..request() })
+            Ok(EnrolRequest { understands: SupportedVersions::LEGACY, ..request() })
         );
         // Later fields follow these bytes.
         assert_eq!(request().encode(), [body.as_slice(), &[1, 2]].concat());
@@ -276,7 +276,11 @@ mod tests {
             [&[1], [7; 16].as_slice(), &[3, 9, 2, 1, 2, 1, 1, 2, 2, 2, 2, 2, 3, 3, 1, 2, 4, 4, 1, 3], b"h:1"].concat();
         assert_eq!(answers()[0].encode(), [granted.as_slice(), &[3]].concat());
         let EnrolAnswer::Granted(told) = EnrolAnswer::decode(&granted).unwrap() else { panic!("not granted") };
-        assert_eq!(told.cluster_version, ToldVersion(konsul_state::VERSION_MIN), "an older program does not send it");
+        assert_eq!(
+            told.cluster_version,
+            ReportedVersion(konsul_state::VERSION_MIN),
+            "an older program does not send it"
+        );
         assert_eq!(answers()[1].encode(), [2, 1]);
         assert_eq!(answers()[3].encode(), b"\x03\x03h:1");
         assert_eq!(answers()[4].encode(), b"\x04\x01\x02no");

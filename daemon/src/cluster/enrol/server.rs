@@ -7,7 +7,7 @@
 use super::agent_names::{self, AgentNames, Decision};
 use super::message::{EnrolAnswer, EnrolRequest, Envelope, Granted, RefusalCode};
 use crate::clock::Clock;
-use crate::clock::rate::{Rate, RateConfig};
+use crate::clock::rate::{RateConfig, RateLimit};
 use crate::cluster::FoundingPromise;
 use crate::cluster::audit::{Audit, Refusal, by_token, origin};
 use crate::cluster::ca::ProvenKey;
@@ -16,7 +16,7 @@ use crate::cluster::identity::{Authority, AuthorityError, Signed};
 use crate::cluster::liveness::AgentLiveness;
 use crate::cluster::take_over::ToldFork;
 use crate::cluster::token::{Bound, Purpose, Signer, Token, TokenId, prove, public_key};
-use crate::raft::{AdmitError, Consensus, Consistency, MemberStatus, ToldVersion};
+use crate::raft::{AdmitError, Consensus, Consistency, MemberStatus, ReportedVersion};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
 use crate::tls::is_node_name;
@@ -55,7 +55,7 @@ pub struct EnrollerParts {
 pub struct Enroller {
     pub(super) parts: EnrollerParts,
     /// The only limit. Wrong tokens do not keep other nodes at the same address from joining, and a secret is too long to be guessed.
-    rate: Rate,
+    rate: RateLimit,
     agent_names: AgentNames,
 }
 
@@ -96,12 +96,12 @@ fn no_token(audited: Refusal) -> Denied {
 impl Enroller {
     pub fn new(parts: EnrollerParts) -> Enroller {
         let agent_names = AgentNames::new(parts.agents.clone(), parts.clock);
-        Enroller { rate: Rate::new(parts.rate.clone()), agent_names, parts }
+        Enroller { rate: RateLimit::new(parts.rate.clone()), agent_names, parts }
     }
 
     /// Returns whether a client at this address may try to join. Called before any costly step.
     pub fn may_try(&self, from: IpAddr) -> bool {
-        let may = self.rate.ask(from).is_ok();
+        let may = self.rate.check(from).is_ok();
         if !may {
             self.parts.audit.refused(&from.to_string(), "", None, Refusal::TooMany);
         }
@@ -203,7 +203,7 @@ impl Enroller {
         let contacts = consensus.status().members.into_iter().map(|member| member.peer.info.rpc).collect();
         let (cluster_id, epoch) = (consensus.identity().cluster_id, self.parts.epoch);
         let cluster_version = consensus.cluster_version().map_err(|error| not_now(chain(&error)))?;
-        let cluster_version = ToldVersion(cluster_version);
+        let cluster_version = ReportedVersion(cluster_version);
         let datacenter = ToldDatacenter(Some(self.parts.datacenter.clone()));
         let fork = consensus.state().view().and_then(|view| ToldFork::of(&view, epoch));
         let fork = fork.map_err(|error| not_now(chain(&error)))?;
@@ -283,7 +283,7 @@ impl Enroller {
     /// Checks the cluster versions that the node supports. Called before the token is used, so that it stays valid for another attempt.
     fn check_program(&self, request: &EnrolRequest) -> Result<(), Denied> {
         let version = self.parts.consensus.cluster_version().map_err(|error| not_now(chain(&error)))?;
-        match request.understands.misfit(version) {
+        match request.understands.incompatibility(version) {
             None => Ok(()),
             Some(why) => Err(denied(RefusalCode::Version, Refusal::NotAllowed, why)),
         }

@@ -12,10 +12,10 @@ use crate::cluster::ca::{
     BRIDGES_KEY, Ca, CaError, CaRecord, Generation, KEY, RotationError, SealingError, SealingKey, SealingKeyId,
     SealingKeys, Stage, Subject, Term,
 };
-use crate::raft::{AskError, Consensus, MemberService, Peer, ProposeError, RequestingMember};
+use crate::raft::{Consensus, MemberCallError, MemberService, Peer, ProposeError, RequestingMember};
 use crate::raft_types::NodeInfo;
 use crate::telemetry::chain;
-use crate::tls::{Facts, MemberId, Tls, TlsError, Validity, fingerprint};
+use crate::tls::{CertInfo, MemberId, Tls, TlsError, Validity, fingerprint};
 use bytes::Bytes;
 use konsul_api::sync::lock;
 use konsul_state::{DecodeError, StateError, WriteRecord};
@@ -70,7 +70,7 @@ pub enum AuthorityError {
     #[error("the leader refused: {why}")]
     Refused { why: String },
     #[error("{0}")]
-    Ask(#[from] AskError),
+    Ask(#[from] MemberCallError),
     #[error("{name} sent an unexpected response")]
     Answer { name: String },
 }
@@ -151,7 +151,7 @@ impl Authority {
     /// Returns the public key of the active CA, which join tokens pin; `None`: there is no CA.
     pub fn pin(&self) -> Result<Option<[u8; 32]>, AuthorityError> {
         let Some(Stored { record, .. }) = self.stored()? else { return Ok(None) };
-        let facts = Facts::of(&record.active().certificate).map_err(CaError::Certificate)?;
+        let facts = CertInfo::of(&record.active().certificate).map_err(CaError::Certificate)?;
         Ok(Some(facts.spki_sha256))
     }
 
@@ -160,7 +160,7 @@ impl Authority {
     pub fn pin_of_all(&self) -> Result<Option<[u8; 32]>, AuthorityError> {
         let Some(Stored { record, .. }) = self.stored()? else { return Ok(None) };
         let trusted = record.of(Stage::Retiring).unwrap_or_else(|| record.active());
-        let facts = Facts::of(&trusted.certificate).map_err(CaError::Certificate)?;
+        let facts = CertInfo::of(&trusted.certificate).map_err(CaError::Certificate)?;
         Ok(Some(facts.spki_sha256))
     }
 
@@ -232,7 +232,7 @@ impl Authority {
 
     /// Returns this node's certificate data, trusted CAs and sealing key ids.
     pub fn shown(&self) -> Shown {
-        let own = self.inner.tls.own();
+        let own = self.inner.tls.own_cert();
         let keys = lock(&self.inner.keys);
         Shown {
             issuer: own.as_ref().and_then(|facts| facts.issuer_key_id.clone()).unwrap_or_default(),
@@ -245,10 +245,10 @@ impl Authority {
     /// Sends a request to one member, or handles it here if that is this node.
     pub(super) async fn ask(&self, peer: &Peer, request: &MemberRequest) -> Result<MemberAnswer, AuthorityError> {
         if peer.id == self.inner.consensus.identity().node_id {
-            let myself = RequestingMember { node_id: peer.id, name: peer.info.name.clone(), vouched: true };
+            let myself = RequestingMember { node_id: peer.id, name: peer.info.name.clone(), is_id_certified: true };
             return Ok(self.serve(&myself, request.clone()).await);
         }
-        let answer = self.inner.consensus.ask_member(peer, &request.encode(), ASK_TIMEOUT).await?;
+        let answer = self.inner.consensus.call_member(peer, &request.encode(), ASK_TIMEOUT).await?;
         let answer = MemberAnswer::decode(&answer);
         answer.map_err(|_| AuthorityError::Answer { name: peer.info.name.clone() })
     }
@@ -264,7 +264,7 @@ impl Authority {
     }
 
     async fn serve(&self, from: &RequestingMember, request: MemberRequest) -> MemberAnswer {
-        if !from.vouched {
+        if !from.is_id_certified {
             let why = "the node's certificate does not contain its node id, so it was not issued by the cluster's own \
                        CA";
             return MemberAnswer::Refused { why: why.to_owned() };
@@ -322,7 +322,7 @@ impl Authority {
 }
 
 impl MemberService for Authority {
-    async fn answer(&self, from: RequestingMember, request: Bytes) -> Bytes {
+    async fn respond(&self, from: RequestingMember, request: Bytes) -> Bytes {
         let answer = match MemberRequest::decode(&request) {
             Ok(request) => self.serve(&from, request).await,
             Err(error) => MemberAnswer::Refused { why: error.to_string() },

@@ -6,7 +6,7 @@
 
 use crate::metrics::{CertificateMetric, Metrics, ReloadedPart};
 use crate::telemetry::chain;
-use crate::tls::{Facts, Fresh, Tls, TlsConfig, TlsError, date};
+use crate::tls::{CertInfo, StagedTls, Tls, TlsConfig, TlsError, date};
 use konsul_api::sync::lock;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -81,9 +81,9 @@ impl CertificateFiles {
     }
 
     /// Reads and validates these files, without using them yet. If they are invalid, that is logged, and the old certificate stays in use.
-    pub fn read(&self, config: &TlsConfig) -> Result<(Fresh, Read), TlsError> {
+    pub fn read(&self, config: &TlsConfig) -> Result<(StagedTls, Read), TlsError> {
         let stamp = Stamp::of(config);
-        match self.inner.tls.fresh(config.clone()) {
+        match self.inner.tls.stage(config.clone()) {
             Ok(fresh) => Ok((fresh, Read(stamp))),
             Err(error) => {
                 self.refuse(stamp, &error);
@@ -93,14 +93,14 @@ impl CertificateFiles {
     }
 
     /// Uses the new certificate for all further connections. Returns whether it differs from the old one.
-    pub fn take(&self, fresh: Fresh, read: Read) -> bool {
-        let new = self.inner.tls.take(fresh);
+    pub fn take(&self, fresh: StagedTls, read: Read) -> bool {
+        let new = self.inner.tls.activate(fresh);
         let mut seen = self.seen();
         (seen.read, seen.refused) = (Some(read.0), None);
         drop(seen);
         self.inner.metrics.supervision.reload.reloaded(ReloadedPart::Certificates, true);
         self.show();
-        if let Some(own) = self.inner.tls.own().filter(|_| new) {
+        if let Some(own) = self.inner.tls.own_cert().filter(|_| new) {
             tracing::info!(valid_until = date(own.validity.not_after_ms), "new certificate files are in use");
         }
         new
@@ -139,8 +139,8 @@ impl CertificateFiles {
     /// Updates the metrics with the expiry of the certificates in use.
     fn show(&self) {
         let tls = &self.inner.tls;
-        let own = tls.own().map(|own| (CertificateMetric::Node, own.validity.not_after_ms));
-        let end = |root| Facts::of(root).ok().map(|facts| facts.validity.not_after_ms);
+        let own = tls.own_cert().map(|own| (CertificateMetric::Node, own.validity.not_after_ms));
+        let end = |root| CertInfo::of(root).ok().map(|facts| facts.validity.not_after_ms);
         let first = tls.roots().iter().filter_map(end).min().map(|ms| (CertificateMetric::Authority, ms));
         self.inner.metrics.identity.ends(&own.into_iter().chain(first).collect::<Vec<_>>());
     }

@@ -6,7 +6,7 @@ use super::join_setup::JoinSetup;
 use crate::clock::Clock;
 use crate::cluster::ca::life_of;
 use crate::peer::{Encryption, Pool};
-use crate::tls::{Facts, Tls, Validity, date, exposed_secret};
+use crate::tls::{CertInfo, Tls, Validity, date, exposed_secret};
 use std::time::Duration;
 
 /// Reports the state of this node's identity. Cheap to clone.
@@ -27,7 +27,7 @@ pub struct CertificateStatus {
 /// This node's own certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnCertificate {
-    pub facts: Facts,
+    pub facts: CertInfo,
     /// Number of the cluster's CA that signed it; `None`: an external CA did.
     pub authority: Option<u64>,
     /// Time until it expires; zero if it has expired.
@@ -37,10 +37,10 @@ pub struct OwnCertificate {
 impl CertificateStatus {
     /// Returns this node's own certificate, if it has one.
     pub fn certificate(&self) -> Option<OwnCertificate> {
-        let facts = self.tls.as_ref()?.own()?;
+        let facts = self.tls.as_ref()?.own_cert()?;
         let stored = self.authority.as_ref().and_then(|authority| authority.stored().ok().flatten());
         let signer = stored.as_ref().and_then(|stored| {
-            let signed = |certificate| Facts::of(certificate).is_ok_and(|signer| facts.is_signed_by(&signer));
+            let signed = |certificate| CertInfo::of(certificate).is_ok_and(|signer| facts.is_signed_by(&signer));
             stored.record.generations().iter().find(|generation| signed(&generation.certificate))
         });
         let left_ms = facts.validity.not_after_ms.saturating_sub(self.clock.wall().as_millis());
@@ -61,7 +61,7 @@ impl CertificateStatus {
         let now_ms = self.clock.wall().as_millis();
         let replaced = self.authority.as_ref().and_then(Authority::replaced_before_it_was_valid);
         let leaderless = || self.authority.as_ref().is_some_and(|own| !own.consensus().contact().known_leader);
-        let own = self.tls.as_ref()?.own()?;
+        let own = self.tls.as_ref()?.own_cert()?;
         invalid(own.validity, now_ms, self.advice())
             .or_else(|| replaced.filter(|_| leaderless()).and_then(|before| invalid(before, now_ms, REPLACED)))
     }

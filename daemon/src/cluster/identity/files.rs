@@ -5,7 +5,7 @@
 
 use crate::cluster::ca::{CaError, CaRecord, Stage, new_key};
 use crate::durable::{self, DurableError};
-use crate::tls::{Facts, Material, NotX509, warn_if_exposed};
+use crate::tls::{CertInfo, Material, NotX509, warn_if_exposed};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use konsul_state::DecodeError;
@@ -89,14 +89,14 @@ impl IdentityFiles {
         let roots_path = self.roots();
         let roots = read(&roots_path)?.ok_or_else(|| IdentityError::Empty { path: roots_path.clone() })?;
         let roots = certificates(&roots_path, &roots)?;
-        let leaf = Facts::of(&chain[0]).map_err(|source| IdentityError::NotX509 { path: self.chain(), source })?;
+        let leaf = CertInfo::of(&chain[0]).map_err(|source| IdentityError::NotX509 { path: self.chain(), source })?;
         let path = self.key();
         let keys = read(&path)?.unwrap_or_default();
         let keys = PrivateKeyDer::pem_slice_iter(&keys).collect::<Result<Vec<_>, _>>();
         let keys = keys.map_err(|source| IdentityError::NotPem { path: path.clone(), source })?;
         warn_if_exposed("this node's private key", &path);
         let key = keys.into_iter().find(|key| fits(key, &leaf)).ok_or(IdentityError::NoKey { path })?;
-        Ok(Some(Material { chain, key, roots, bridges: Vec::new() }))
+        Ok(Some(Material { chain, key, roots, cross_signed: Vec::new() }))
     }
 
     /// Stores the identity of this node, in place of any earlier one.
@@ -191,7 +191,7 @@ fn certificates(path: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>
     Ok(found)
 }
 
-fn fits(key: &PrivateKeyDer<'_>, leaf: &Facts) -> bool {
+fn fits(key: &PrivateKeyDer<'_>, leaf: &CertInfo) -> bool {
     let public = KeyPair::try_from(key).map(|key| Sha256::digest(key.subject_public_key_info()));
     public.is_ok_and(|hash| hash.as_slice() == leaf.spki_sha256)
 }
@@ -226,7 +226,7 @@ mod tests {
             Subject { member: MemberId { cluster_id: [7; 16], node_id: 1 }, name: "n1".to_owned(), hosts: Vec::new() };
         let term = Term { now_ms: 1_800_000_000_000, life: Duration::from_secs(3600) };
         let chain = vec![ca.issue(&csr, &subject, term).unwrap()];
-        Material { chain, key: key.into(), roots: vec![ca.certificate().clone()], bridges: Vec::new() }
+        Material { chain, key: key.into(), roots: vec![ca.certificate().clone()], cross_signed: Vec::new() }
     }
 
     fn same(a: &Material, b: &Material) -> bool {

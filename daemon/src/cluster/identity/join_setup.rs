@@ -118,7 +118,7 @@ impl JoinSetup {
 }
 
 async fn found(authority: &Authority, files: &IdentityFiles) -> Result<(), JoinSetupError> {
-    if authority.tls().own().is_some() {
+    if authority.tls().own_cert().is_some() {
         return Ok(());
     }
     if authority.consensus().status().members.len() > 1 {
@@ -134,7 +134,7 @@ async fn complete(missing: &mut Option<JoinSetupParts>) -> Result<(), JoinSetupE
     let rpc = local::advertised(advertise.as_deref(), at, None)?;
     durable::write(address_file, rpc.as_bytes())?;
     found(authority, files).await?;
-    if !authority.consensus().announcer().is_reached_at(&rpc, ADDRESS_TIMEOUT).await {
+    if !authority.consensus().announcer().change_address(&rpc, ADDRESS_TIMEOUT).await {
         return Err(JoinSetupError::NotWritten);
     }
     tracing::info!(%rpc, "other nodes can now join this one");

@@ -11,7 +11,7 @@
 //! 3. **Joining**: an `enrol::Applicant` with the key of [`IdentityFiles::joining_key`], and `enrol::join` at each contact
 //!    point. Once admitted: [`IdentityFiles::store`], `tls.replace`, the storage's `become_member`, then
 //!    [`IdentityFiles::remove_joining_key`]. After a crash in between, the same key with the same token gets the same id.
-//! 4. **Member**: one [`Authority`] (for the peer handler, which passes it to `PeerServer::answer`, for the leader's
+//! 4. **Member**: one [`Authority`] (for the peer handler, which passes it to `PeerServer::respond`, for the leader's
 //!    duties, and for HTTP), one [`IdentityRenewer`] task, and one `enrol::Enroller` (for the peer handler's `enrol` and `may_enrol`). A node
 //!    that is not a member answers `enrol` with `enrol::answer_as_newcomer`.
 //! 5. **Single node** (`konsuld --data-dir DIR`): has no certificate until the first join token is created: [`JoinSetup`].

@@ -36,7 +36,7 @@ pub(super) fn make(keys: &mut SealingKeys, first: &Subject, term: Term) -> Resul
     let record = CaRecord::founded(authority.seal(cluster_id, (1, Stage::Active), &sealing_key, None)?);
     let (key, csr) = ca::request()?;
     let chain = vec![authority.issue(&csr, first, term)?];
-    let material = Material { chain, key: key.into(), roots: record.roots(), bridges: Vec::new() };
+    let material = Material { chain, key: key.into(), roots: record.roots(), cross_signed: Vec::new() };
     Ok(NewAuthority { record, material })
 }
 
@@ -58,7 +58,7 @@ pub fn found(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tls::{Facts, MemberId};
+    use crate::tls::{CertInfo, MemberId};
     use std::time::Duration;
 
     #[test]
@@ -76,7 +76,7 @@ mod tests {
         let ca = Ca::unseal([7; 16], record.active(), sealing_key).unwrap();
         let kept = files.load().unwrap().unwrap();
         assert_eq!((&kept.chain, &kept.roots), (&made.chain, &vec![ca.certificate().clone()]));
-        let issuer = Facts::of(&kept.chain[0]).unwrap().issuer_key_id;
-        assert_eq!(issuer, Facts::of(ca.certificate()).unwrap().key_id);
+        let issuer = CertInfo::of(&kept.chain[0]).unwrap().issuer_key_id;
+        assert_eq!(issuer, CertInfo::of(ca.certificate()).unwrap().key_id);
     }
 }

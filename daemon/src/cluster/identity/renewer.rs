@@ -12,7 +12,7 @@ use super::secret_sealer::SecretSealer;
 use crate::cluster::ca::{self, CaError, CaRecord, Stage};
 use crate::metrics::{CertificateMetric, IdentityMetrics};
 use crate::telemetry::{chain, events};
-use crate::tls::{Facts, Material, TlsError, Validity};
+use crate::tls::{CertInfo, Material, TlsError, Validity};
 use konsul_state::VERSION_OF_SESSIONS;
 use rand::RngExt;
 use rustls::pki_types::CertificateDer;
@@ -106,7 +106,7 @@ impl IdentityRenewer {
     }
 
     fn ends(&self) -> Vec<(CertificateMetric, u64)> {
-        let own = self.authority.tls().own().map(|facts| (CertificateMetric::Node, facts.validity.not_after_ms));
+        let own = self.authority.tls().own_cert().map(|facts| (CertificateMetric::Node, facts.validity.not_after_ms));
         let stored = self.authority.stored().ok().flatten();
         let authorities = stored.iter().flat_map(|stored| stored.record.generations()).filter_map(|generation| {
             let which = match generation.stage {
@@ -114,7 +114,7 @@ impl IdentityRenewer {
                 Stage::Next => CertificateMetric::NextAuthority,
                 Stage::Retiring => CertificateMetric::RetiringAuthority,
             };
-            Some((which, Facts::of(&generation.certificate).ok()?.validity.not_after_ms))
+            Some((which, CertInfo::of(&generation.certificate).ok()?.validity.not_after_ms))
         });
         own.into_iter().chain(authorities).collect()
     }
@@ -149,10 +149,10 @@ impl IdentityRenewer {
     fn follow(&mut self, record: &CaRecord) {
         let (tls, roots, bridges) = (self.authority.tls(), record.roots(), record.bridges());
         let Some(mut material) = tls.material() else { return };
-        if material.roots == roots && material.bridges == bridges {
+        if material.roots == roots && material.cross_signed == bridges {
             return;
         }
-        (material.roots, material.bridges) = (roots, bridges);
+        (material.roots, material.cross_signed) = (roots, bridges);
         // Stored on disk first, so that a restart does not lose the CAs that are in use.
         let kept = self.files.store_roots(&material.roots);
         if let Err(error) = kept {
@@ -202,7 +202,7 @@ impl IdentityRenewer {
 
     async fn renew_if_due(&mut self, record: &CaRecord) {
         let now_ms = self.authority.now_ms();
-        let Some(own) = self.authority.tls().own() else { return };
+        let Some(own) = self.authority.tls().own_cert() else { return };
         if Instant::now() < self.retry_at {
             return;
         }
@@ -246,7 +246,7 @@ impl IdentityRenewer {
 
     /// Returns whether this node's certificate lacks the addresses that clients use, and a new one can contain them. Leaders before
     /// cluster version 3 write no addresses. A new certificate is requested only once for the same addresses.
-    fn lacks_hosts(&mut self, own: &Facts) -> bool {
+    fn lacks_hosts(&mut self, own: &CertInfo) -> bool {
         let consensus = self.authority.consensus();
         // The leader writes the address that it knows for this node, which is the old one until it has learned of a change.
         let Some(member) = consensus.member(consensus.identity().node_id) else { return false };
@@ -262,7 +262,7 @@ impl IdentityRenewer {
         true
     }
 
-    async fn renew(&self, record: &CaRecord, own: &Facts) -> Result<Validity, RenewError> {
+    async fn renew(&self, record: &CaRecord, own: &CertInfo) -> Result<Validity, RenewError> {
         let (key, csr) = ca::request().map_err(RenewError::Request)?;
         match self.authority.ask_leader(&MemberRequest::Renew { csr }).await {
             Ok(MemberAnswer::Signed(signed)) => self.take(signed, key.into(), record, own),
@@ -271,7 +271,7 @@ impl IdentityRenewer {
         }
     }
 
-    fn sign_itself(&self, record: &CaRecord, own: &Facts) -> Result<Validity, RenewError> {
+    fn sign_itself(&self, record: &CaRecord, own: &CertInfo) -> Result<Validity, RenewError> {
         let (key, csr) = ca::request().map_err(RenewError::Request)?;
         let identity = self.authority.consensus().identity();
         let signed = self.authority.sign(&csr, identity.node_id, &identity.name).map_err(RenewError::Sign)?;
@@ -288,16 +288,16 @@ impl IdentityRenewer {
         signed: Signed,
         key: rustls::pki_types::PrivateKeyDer<'static>,
         record: &CaRecord,
-        own: &Facts,
+        own: &CertInfo,
     ) -> Result<Validity, RenewError> {
-        let leaf = signed.chain.first().and_then(|leaf| Facts::of(leaf).ok()).ok_or(RenewError::Other)?;
+        let leaf = signed.chain.first().and_then(|leaf| CertInfo::of(leaf).ok()).ok_or(RenewError::Other)?;
         let known = record.generations().iter().any(|generation| signed_by(&leaf, &generation.certificate));
         if leaf.certified != own.certified || !known {
             return Err(RenewError::Other);
         }
         let tls = self.authority.tls();
-        let (roots, bridges) = (record.roots(), record.bridges());
-        let material = Material { chain: signed.chain, key, roots, bridges };
+        let (roots, cross_signed) = (record.roots(), record.bridges());
+        let material = Material { chain: signed.chain, key, roots, cross_signed };
         // Used before it is stored, so that a key that does not match never ends up in the files.
         tls.replace(&material).map_err(RenewError::Use)?;
         self.files.store(&material).map_err(RenewError::Keep)?;
@@ -320,8 +320,8 @@ fn jitter() -> f64 {
     rand::rng().random_range(JITTER)
 }
 
-fn signed_by(leaf: &Facts, authority: &CertificateDer<'_>) -> bool {
-    Facts::of(authority).is_ok_and(|authority| leaf.is_signed_by(&authority))
+fn signed_by(leaf: &CertInfo, authority: &CertificateDer<'_>) -> bool {
+    CertInfo::of(authority).is_ok_and(|authority| leaf.is_signed_by(&authority))
 }
 
 /// Whether a certificate must be renewed.
@@ -343,7 +343,7 @@ struct RenewalTiming {
     early: f64,
 }
 
-fn is_due(own: &Facts, record: &CaRecord, RenewalTiming { now_ms, life, early }: RenewalTiming) -> Due {
+fn is_due(own: &CertInfo, record: &CaRecord, RenewalTiming { now_ms, life, early }: RenewalTiming) -> Due {
     let Validity { not_before_ms, not_after_ms } = own.validity;
     // Leaders of earlier releases date certificates back less. For their certificates, the whole length is the life.
     let life = ca::life_of(own.validity).max(own.validity.length().min(life));
@@ -365,11 +365,11 @@ mod tests {
     const NOW_MS: u64 = 1_800_000_000_000;
     const LIFE: Duration = Duration::from_secs(72 * 3600);
 
-    fn own(ca: &Ca, life: Duration) -> Facts {
+    fn own(ca: &Ca, life: Duration) -> CertInfo {
         let subject =
             Subject { member: MemberId { cluster_id: [7; 16], node_id: 1 }, name: "n1".to_owned(), hosts: Vec::new() };
         let term = Term { now_ms: NOW_MS, life };
-        Facts::of(&ca.issue(&ca::request().unwrap().1, &subject, term).unwrap()).unwrap()
+        CertInfo::of(&ca.issue(&ca::request().unwrap().1, &subject, term).unwrap()).unwrap()
     }
 
     fn record(ca: &Ca) -> CaRecord {
@@ -396,7 +396,7 @@ mod tests {
     fn how_long_certificates_last_is_known_of_each_release_and_each_configuration() {
         let ca = Ca::create([7; 16], NOW_MS).unwrap();
         let (mut own, record) = (own(&ca, LIFE), record(&ca));
-        let after = |own: &Facts, hours: u64, life| {
+        let after = |own: &CertInfo, hours: u64, life| {
             is_due(own, &record, RenewalTiming { now_ms: NOW_MS + hours * 3_600_000, life, early: 1.0 })
         };
         // This node is configured for a longer or shorter life than the leader that signed.

@@ -5,7 +5,7 @@ use super::authority::{Authority, AuthorityError, Stored};
 use super::message::{MemberAnswer, MemberRequest, Shown, Waiting};
 use crate::cluster::ca::{CaRecord, Generation, Stage};
 use crate::telemetry::chain;
-use crate::tls::{Facts, fingerprint};
+use crate::tls::{CertInfo, fingerprint};
 
 /// A member's certificate data, or the reason why it did not report them.
 #[derive(Debug, Clone)]
@@ -103,7 +103,7 @@ fn due_when_all(members: &[Seen], lacks: impl Fn(&Seen, &Shown) -> Option<String
 }
 
 fn still_uses_other_than(shown: &Shown, active: &Generation) -> Option<String> {
-    let key = Facts::of(&active.certificate).ok().and_then(|facts| facts.key_id);
+    let key = CertInfo::of(&active.certificate).ok().and_then(|facts| facts.key_id);
     (key.as_deref() != Some(shown.issuer.as_slice()))
         .then(|| format!("its certificate is not from CA {} yet", active.number))
 }
@@ -144,7 +144,7 @@ mod tests {
 
     /// Returns a member that trusts the CAs in `record`, and has a certificate of generation `issuer` and these sealing keys.
     fn seen(node_id: u64, record: &CaRecord, issuer: usize, keys: &[&SealingKey]) -> Seen {
-        let key_id = Facts::of(&record.generations()[issuer].certificate).unwrap().key_id.unwrap();
+        let key_id = CertInfo::of(&record.generations()[issuer].certificate).unwrap().key_id.unwrap();
         let shown = Shown {
             issuer: key_id,
             not_after_ms: 0,

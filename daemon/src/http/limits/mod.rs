@@ -4,7 +4,7 @@ mod memory;
 
 pub(crate) use memory::{MemoryFull, Share};
 
-use crate::clock::rate::{Rate, RateConfig};
+use crate::clock::rate::{RateConfig, RateLimit};
 use arc_swap::{ArcSwap, Guard};
 use bytes::Bytes;
 use memory::Memory;
@@ -83,13 +83,13 @@ pub struct LiveLimits(Arc<LimitState>);
 #[derive(Debug)]
 struct LimitState {
     limits: ArcSwap<HttpLimits>,
-    rate: ArcSwap<Rate>,
+    rate: ArcSwap<RateLimit>,
     memory: Memory,
 }
 
 impl LiveLimits {
     pub fn new(limits: HttpLimits) -> LiveLimits {
-        let rate = ArcSwap::from_pointee(Rate::new(limits.rate.clone()));
+        let rate = ArcSwap::from_pointee(RateLimit::new(limits.rate.clone()));
         LiveLimits(Arc::new(LimitState { limits: ArcSwap::from_pointee(limits), rate, memory: Memory::of_process() }))
     }
 
@@ -97,7 +97,7 @@ impl LiveLimits {
     pub fn set(&self, limits: HttpLimits) {
         // If the rate limit is unchanged, it keeps its counters, so clients that have reached it stay limited.
         if *self.0.rate.load().config() != limits.rate {
-            self.0.rate.store(Arc::new(Rate::new(limits.rate.clone())));
+            self.0.rate.store(Arc::new(RateLimit::new(limits.rate.clone())));
         }
         self.0.limits.store(Arc::new(limits));
     }
@@ -152,6 +152,6 @@ impl LiveLimits {
     /// long the client should wait.
     pub(crate) fn ask(&self, from: IpAddr, host: Option<&Arc<str>>) -> Result<(), Duration> {
         let rate = self.0.rate.load();
-        host.map_or_else(|| rate.ask(from), |name| rate.ask_host(name, from))
+        host.map_or_else(|| rate.check(from), |name| rate.check_host(name, from))
     }
 }

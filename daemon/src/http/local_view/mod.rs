@@ -84,7 +84,7 @@ impl Servers for Context {
     }
 
     fn renew_metrics(&self) {
-        self.cluster.consensus.renew_gauges();
+        self.cluster.consensus.update_gauges();
         renew_catalog_metrics(self);
     }
 }

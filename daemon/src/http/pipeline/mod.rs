@@ -93,9 +93,9 @@ async fn answer_parts(
                 None => route(node, client, parts, body).await,
                 // On the heap, so that requests without tracing stay small.
                 Some(traced) => {
-                    let answered = Box::pin(traced.around(route(node, client, parts, body))).await;
+                    let answered = Box::pin(traced.scope(route(node, client, parts, body))).await;
                     let (endpoint, method) = metrics::names(answered.0);
-                    traced.answered(method, endpoint, answered.1.status().as_u16());
+                    traced.finish(method, endpoint, answered.1.status().as_u16());
                     answered
                 }
             },

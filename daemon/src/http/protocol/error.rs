@@ -13,7 +13,7 @@ use crate::raft::{CompareError, MembershipError, NotCommitted, ProposeError, Rea
 use crate::telemetry::chain;
 use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use hyper::{Response, StatusCode};
-use konsul_api::cluster::ErrorAnswer;
+use konsul_api::cluster::ErrorResponse;
 use konsul_state::{DecodeError, NotApplied};
 use std::borrow::Cow;
 use std::io;
@@ -393,7 +393,7 @@ impl ApiError {
             text = format!("{text}: this needs {}", denied.missing);
         }
         let (body, content_type) = if json {
-            let body = serde_json::to_vec(&ErrorAnswer { error: text }).expect("a string is JSON");
+            let body = serde_json::to_vec(&ErrorResponse { error: text }).expect("a string is JSON");
             (body, Some(value::JSON))
         } else {
             let content_type = (!text.is_empty()).then_some(value::TEXT);

@@ -189,13 +189,13 @@ mod tests {
             (name::LEADER_REDIRECT, api::LEADER_REDIRECT),
             (name::LEADER, api::LEADER),
             (name::LEADER_URL, api::LEADER_URL),
-            (name::MISSING, api::MISSING),
-            (name::SHORTENED, api::SHORTENED),
-            (name::FORGOTTEN, api::FORGOTTEN),
-            (name::UNREACHED, api::UNREACHED),
+            (name::MISSING, api::MISSING_PERMISSION),
+            (name::SHORTENED, api::FILTERED_BY_ACLS),
+            (name::FORGOTTEN, api::DROPPED_REFUSALS),
+            (name::UNREACHED, api::UNREACHED_SERVERS),
             (name::RECORDED_SINCE, api::RECORDED_SINCE),
-            (name::ARCHIVE, konsul_api::archive::ARCHIVE),
-            (name::SEGMENT, konsul_api::archive::SEGMENT),
+            (name::ARCHIVE, konsul_api::archive::ARCHIVE_HEADER),
+            (name::SEGMENT, konsul_api::archive::SEGMENT_HEADER),
         ] {
             assert_eq!(ours.as_str(), published.to_ascii_lowercase());
         }
@@ -209,7 +209,7 @@ mod tests {
         assert_eq!(headers[name::INDEX], "1");
         assert_eq!(headers[name::KNOWN_LEADER], "false");
         assert_eq!(headers[name::LAST_CONTACT], "0");
-        let contact = Contact::aged(false, Duration::from_millis(1500));
+        let contact = Contact::with_age(false, Duration::from_millis(1500));
         read_meta(&mut headers, Index::new(7), contact);
         assert_eq!(headers[name::LAST_CONTACT], "1500");
     }

@@ -343,7 +343,7 @@ mod tests {
 
     #[test]
     fn the_query_determines_the_consistency() {
-        let heard = |ms| Contact::aged(true, Duration::from_millis(ms));
+        let heard = |ms| Contact::with_age(true, Duration::from_millis(ms));
         let table = [
             ("", 0, Consistency::Strong),
             ("cached", 0, Consistency::Strong),

@@ -4,7 +4,7 @@ use crate::acl::{Principal, Refusals};
 use crate::clock::Clock;
 use crate::upstream::{self, LastAnswers, Upstream};
 use hyper::Method;
-use konsul_api::acl::AgentRights;
+use konsul_api::acl::AgentPermissions;
 use konsul_api::sync::lock;
 use konsul_state::Index;
 use std::sync::{Arc, Mutex};
@@ -23,7 +23,7 @@ pub(crate) struct KnownRights {
 }
 
 struct Known {
-    rights: Arc<AgentRights>,
+    rights: Arc<AgentPermissions>,
     /// The newest change that took permissions from clients, as far as this host knew when it asked.
     revoked: Index,
     at: Instant,
@@ -32,16 +32,16 @@ struct Known {
 impl KnownRights {
     /// Returns the permissions of a client and their age, unless its token has expired, or clients have lost permissions since. `revoked`:
     /// the index of the newest such change.
-    pub(crate) fn of(&self, who: Principal, revoked: Index, now_ms: u64) -> Option<(Arc<AgentRights>, Duration)> {
+    pub(crate) fn of(&self, who: Principal, revoked: Index, now_ms: u64) -> Option<(Arc<AgentPermissions>, Duration)> {
         let mut known = lock(&self.by_client);
-        let is_valid = |rights: &AgentRights| rights.expires_ms == 0 || now_ms < rights.expires_ms;
+        let is_valid = |rights: &AgentPermissions| rights.expires_ms == 0 || now_ms < rights.expires_ms;
         let holds = |known: &Known| is_valid(&known.rights) && known.revoked >= revoked;
         let Known { rights, at, .. } = known.find(&who, Instant::now(), holds)?;
         Some((Arc::clone(rights), at.elapsed()))
     }
 
     /// Keeps new permissions.
-    pub(crate) fn keep(&self, who: Principal, rights: Arc<AgentRights>, revoked: Index) {
+    pub(crate) fn keep(&self, who: Principal, rights: Arc<AgentPermissions>, revoked: Index) {
         let now = Instant::now();
         lock(&self.by_client).keep(who, Known { rights, revoked, at: now }, 0, now);
     }

@@ -200,7 +200,7 @@ impl Blocking {
         let over = Instant::now() + wait;
         let _slot = self.admit()?;
         let consensus = self.looker.consensus();
-        let mut changes = consensus.watches().on_cluster();
+        let mut changes = consensus.watches().subscribe_cluster();
         while consensus.view(permit)?.acl_index()?.get() <= seen {
             tokio::select! {
                 Ok(()) = changes.changed() => self.metrics.watch_wakeups.inc(),
@@ -234,7 +234,7 @@ impl Blocking {
             group.members.fetch_add(1, Ordering::Relaxed);
             return group.clone();
         }
-        let watch = self.looker.consensus().watches().on(question.query.topics());
+        let watch = self.looker.consensus().watches().subscribe(question.query.topics());
         let group = Arc::new(Group {
             question: question.clone(),
             members: AtomicUsize::new(1),

@@ -12,7 +12,7 @@ use crate::http::protocol::upload::{self, Limit, Upload};
 use crate::http::read::query::{Answer, Large, Query, ReadResult};
 use crate::http::route::{Acl, DC, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder};
 use crate::watch::Topic;
-use konsul_state::{Event, Index, Level, Resource, StateError, View, Watched};
+use konsul_state::{Event, Index, Level, Resource, StateError, View, WatchKind};
 use regex::Regex;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -128,8 +128,8 @@ impl EventList {
 impl Query for EventList {
     fn topics(&self) -> Vec<Topic> {
         vec![match &self.name {
-            Some(name) => Topic::key(Watched::Events, name.to_ascii_lowercase().as_bytes()),
-            None => Topic::prefix(Watched::Events, b""),
+            Some(name) => Topic::key(WatchKind::Events, name.to_ascii_lowercase().as_bytes()),
+            None => Topic::prefix(WatchKind::Events, b""),
         }]
     }
 

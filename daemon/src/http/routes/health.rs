@@ -48,7 +48,7 @@ fn of_node(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
 
 fn in_state(request: &ApiRequest<'_>) -> Result<Arc<dyn Query>, ApiError> {
     let state = request.name_in_path("Missing check state")?;
-    let status = CheckStatus::of_word(&state);
+    let status = CheckStatus::from_word(&state);
     asked(request, What::ChecksInState { status, is_any: state == "any" }, CHECK)
 }
 

@@ -17,7 +17,7 @@ use crate::http::routes::snapshot::consul::receive;
 use crate::http::routes::{acl, agent, prepared_query, session};
 use crate::http::servers::AgentContext;
 use crate::raft::Consistency;
-use konsul_api::acl::description_for_way_back;
+use konsul_api::acl::rollback_token_description;
 use konsul_api::kv::KvEntry;
 use konsul_api::migration::{CheckState, DefinedCheck, DefinedService, Definitions};
 use konsul_api::number::to_u64;
@@ -107,7 +107,7 @@ async fn record(context: &Context, key: &[u8]) -> Result<(Vec<u8>, Index), ApiEr
 }
 
 async fn state(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    let mut changes = context.cluster.consensus.watches().on_cluster();
+    let mut changes = context.cluster.consensus.watches().subscribe_cluster();
     let end = Instant::now() + request.options.wait;
     loop {
         changes.mark_unchanged();
@@ -158,7 +158,8 @@ async fn reports(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
 }
 
 async fn token(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
-    Ok(request.serialized(&acl::token::with_description(context, &description_for_way_back(request.node_name)).await?))
+    Ok(request
+        .serialized(&acl::token::with_description(context, &rollback_token_description(request.node_name)).await?))
 }
 
 /// Replaces the keys as a restore does. So it is atomic, and no index or lock index is lower than it was in Consul.

@@ -8,7 +8,7 @@ use crate::http::routes::catalog::lookup::{Lookup, LookupQuery, ResponseWriter, 
 use crate::http::routes::catalog::query::{newest_index, of_everything};
 use crate::leader::heard_at;
 use crate::watch::Topic;
-use konsul_api::catalog::{NodeKind, NodeOverview, ServiceOverview, VERSION};
+use konsul_api::catalog::{NodeKind, NodeOverview, ServiceOverview, VERSION_META_KEY};
 use konsul_state::{
     CheckStatus, Index, Level, NodeSummary, Origin, Resource, SERF_HEALTH, ServiceSummary, StateError, View,
 };
@@ -89,7 +89,7 @@ fn of_node(view: &View, node: &NodeSummary<'_>) -> Result<NodeOverview, StateErr
         services: node.services,
         kind: Some(kind),
         silent: silent.is_some(),
-        version: meta.find(|(name, _)| *name == VERSION).map(|(_, version)| (*version).to_owned()),
+        version: meta.find(|(name, _)| *name == VERSION_META_KEY).map(|(_, version)| (*version).to_owned()),
         heard: silent.and_then(|check| heard_at(check.output).map(str::to_owned)),
     })
 }

@@ -13,7 +13,7 @@ use crate::http::routes::catalog::lookup::{Lookup, LookupQuery, ResponseWriter, 
 use crate::http::routes::catalog::query::{newest_index, of_service};
 use crate::http::routes::health::{PASSING, is_passing};
 use crate::watch::Topic;
-use konsul_state::{Check, CheckStatus, Index, Instance, Level, Resource, Row, StateError, View, Watched};
+use konsul_state::{Check, CheckStatus, Index, Instance, Level, Resource, Row, StateError, View, WatchKind};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ struct Targets {
 impl Lookup for Targets {
     fn topics(&self) -> Vec<Topic> {
         if self.services.is_empty() {
-            return [Watched::Services, Watched::Checks].map(|table| Topic::prefix(table, b"")).into();
+            return [WatchKind::Services, WatchKind::Checks].map(|table| Topic::prefix(table, b"")).into();
         }
         self.services.iter().flat_map(|name| of_service(name)).collect()
     }

@@ -3,7 +3,7 @@
 use super::tls_port::serve_stream;
 use super::{Backend, Server, agent_streams};
 use crate::checks::subscribe;
-use crate::clock::places::Places;
+use crate::clock::slots::ClientSlots;
 use crate::http::agent_contacts::CONNECTIONS_PER_HOST_MAX;
 use crate::http::context::Context;
 use crate::http::protocol::client::{AgentClient, Client};
@@ -42,12 +42,12 @@ const REMOVED_MAX: Duration = Duration::from_millis(500);
 
 pub(super) async fn accept(mut agents: mpsc::Receiver<AgentConnection>, server: Arc<Server>, connections: TaskTracker) {
     // Counted by the key of their host.
-    let places = Places::new(CONNECTIONS_MAX, CONNECTIONS_PER_HOST_MAX);
-    let http2_places = Places::new(CONNECTIONS_MAX, HTTP2_PER_HOST_MAX);
+    let places = ClientSlots::new(CONNECTIONS_MAX, CONNECTIONS_PER_HOST_MAX);
+    let http2_places = ClientSlots::new(CONNECTIONS_MAX, HTTP2_PER_HOST_MAX);
     while let Some(connection) = agents.recv().await {
         let is_reserved = crate::open_files::is_reserved(connection.stream.get_ref().0);
         let places = if is_http2(&connection.stream) { &http2_places } else { &places };
-        let Some(place) = places.enter(connection.spki).filter(|_| !is_reserved) else {
+        let Some(place) = places.try_acquire(connection.spki).filter(|_| !is_reserved) else {
             server.refused().connections.inc();
             tracing::debug!(host = connection.name, "too many connections from agents");
             continue;

@@ -3,11 +3,11 @@
 use super::super::LeaderDeps;
 use super::plan::{Step, Why};
 use crate::cluster::audit::{Event, Outcome, event};
-use crate::raft::{Change, ChangeError, Seen};
+use crate::raft::{Change, ChangeError, LeaderView};
 use crate::telemetry::events;
 
 /// Applies the change, and reports the result to the log and the metrics.
-pub(super) async fn apply(deps: &LeaderDeps, seen: &Seen, step: &Step) {
+pub(super) async fn apply(deps: &LeaderDeps, seen: &LeaderView, step: &Step) {
     let change = match step {
         Step::HandOver { to } => {
             if let Err(error) = deps.consensus.membership().step_down(*to).await {
@@ -22,7 +22,7 @@ pub(super) async fn apply(deps: &LeaderDeps, seen: &Seen, step: &Step) {
         Step::Demote { id } => Change::Demote { id: *id },
         Step::Remove { id, .. } => Change::Remove { id: *id },
     };
-    match deps.consensus.membership().carry_out(seen, &change).await {
+    match deps.consensus.membership().apply_change(seen, &change).await {
         Ok(()) => count(deps, seen, step),
         Err(ChangeError::NotLeader | ChangeError::Overtaken) => {
             tracing::info!(?step, "another client changed the membership at the same time; autopilot starts again");
@@ -39,7 +39,7 @@ fn report(deps: &LeaderDeps, event: &'static str, what: String) {
     deps.audit.event(Event { event, who: "autopilot".to_owned(), from, what, outcome: Outcome::Done });
 }
 
-fn count(deps: &LeaderDeps, seen: &Seen, step: &Step) {
+fn count(deps: &LeaderDeps, seen: &LeaderView, step: &Step) {
     let metrics = &deps.metrics.autopilot;
     let name = |id: u64| seen.member(id).map(|member| member.peer.info.name.clone()).unwrap_or_default();
     let demoted = |id: u64| {

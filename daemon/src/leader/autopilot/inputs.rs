@@ -7,7 +7,7 @@ use super::Limits;
 use super::plan::{Inputs, Server};
 use super::report::{Report, ServerReport};
 use crate::clock::Timestamp;
-use crate::raft::{MemberSeen, Seen};
+use crate::raft::{LeaderView, ObservedMember};
 use konsul_api::time::millis;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -50,7 +50,7 @@ impl Tracker {
     }
 
     /// Records a new observation.
-    pub(super) fn look(&mut self, seen: &Seen, limits: &Limits, now: Timestamp) {
+    pub(super) fn look(&mut self, seen: &LeaderView, limits: &Limits, now: Timestamp) {
         self.ends.push_back((now, seen.last_index));
         // Keeps the newest end that is old enough, and all younger ones.
         while self.ends.get(1).is_some_and(|(at, _)| now.since(*at) >= GRACE) {
@@ -64,21 +64,21 @@ impl Tracker {
             if history.healthy != healthy {
                 *history = History { healthy, since: now, ..*history };
             }
-            if let Some(silent) = member.silent {
+            if let Some(silent) = member.silent_for {
                 let heard_at = Timestamp::from_start(now.elapsed().saturating_sub(silent));
                 history.heard_at = history.heard_at.max(heard_at).max(self.began);
             }
         }
     }
 
-    fn history(&self, member: &MemberSeen) -> History {
+    fn history(&self, member: &ObservedMember) -> History {
         let unseen = History { healthy: false, since: self.began, heard_at: self.began };
         self.members.get(&member.peer.id).copied().unwrap_or(unseen)
     }
 
     /// Returns the inputs of the plan.
-    pub(super) fn inputs(&self, seen: &Seen, seats: usize) -> Inputs {
-        let server = |member: &MemberSeen| {
+    pub(super) fn inputs(&self, seen: &LeaderView, seats: usize) -> Inputs {
+        let server = |member: &ObservedMember| {
             let History { healthy, since, heard_at } = self.history(member);
             Server {
                 id: member.peer.id,
@@ -93,12 +93,12 @@ impl Tracker {
             }
         };
         let servers = seen.members.iter().map(server).collect();
-        Inputs { seats, joint: seen.joint, settled: seen.settled, servers }
+        Inputs { seats, joint: seen.joint, settled: seen.is_committed, servers }
     }
 
     /// Returns the report for other nodes. `wall`: the present time in milliseconds since 1970.
-    pub(super) fn report(&self, seen: &Seen, now: Timestamp, wall: u64, notes: &[String]) -> Report {
-        let server = |member: &MemberSeen| {
+    pub(super) fn report(&self, seen: &LeaderView, now: Timestamp, wall: u64, notes: &[String]) -> Report {
+        let server = |member: &ObservedMember| {
             let History { healthy, since, heard_at } = self.history(member);
             let stable_ms = millis(now.since(since));
             let silent = if member.leader { Duration::ZERO } else { now.since(heard_at) };
@@ -110,7 +110,7 @@ impl Tracker {
                 leader: member.leader,
                 voter: member.voter,
                 stays_learner: member.stays_learner,
-                alive: member.answers,
+                alive: member.is_responsive,
                 healthy,
                 stable_since_ms: wall.saturating_sub(stable_ms),
                 last_contact_us: u64::try_from(silent.as_micros()).unwrap_or(u64::MAX),
@@ -123,9 +123,9 @@ impl Tracker {
 }
 
 /// A member is healthy if it keeps up. The limits of the operator apply in addition.
-fn is_healthy(member: &MemberSeen, due: u64, limits: &Limits) -> bool {
+fn is_healthy(member: &ObservedMember, due: u64, limits: &Limits) -> bool {
     let near = member.matched.is_some_and(|at| at.index.saturating_add(limits.trailing_max) >= due);
-    let well = member.leader || (near && member.silent.is_some_and(|silent| silent <= limits.contact_max));
+    let well = member.leader || (near && member.silent_for.is_some_and(|silent| silent <= limits.contact_max));
     well && member.keeps_up && !member.fenced
 }
 
@@ -141,26 +141,26 @@ mod tests {
         Timestamp::from_start(Duration::from_millis(ms))
     }
 
-    fn member(id: u64, matched: Option<u64>, silent_ms: Option<u64>) -> MemberSeen {
-        MemberSeen {
+    fn member(id: u64, matched: Option<u64>, silent_ms: Option<u64>) -> ObservedMember {
+        ObservedMember {
             peer: Peer { id, info: NodeInfo { name: format!("n{id}"), ..NodeInfo::default() } },
             voter: true,
             leader: id == 1,
             stays_learner: false,
             retired: false,
             matched: matched.map(|index| Position { term: 2, index }),
-            silent: silent_ms.map(Duration::from_millis),
-            answers: silent_ms.is_some(),
+            silent_for: silent_ms.map(Duration::from_millis),
+            is_responsive: silent_ms.is_some(),
             fenced: false,
             keeps_up: true,
         }
     }
 
-    fn seen(last_index: u64, members: Vec<MemberSeen>) -> Seen {
-        Seen::of(2, last_index, members)
+    fn seen(last_index: u64, members: Vec<ObservedMember>) -> LeaderView {
+        LeaderView::of(2, last_index, members)
     }
 
-    fn server(tracker: &Tracker, seen: &Seen, id: u64) -> Server {
+    fn server(tracker: &Tracker, seen: &LeaderView, id: u64) -> Server {
         tracker.inputs(seen, 3).servers.into_iter().find(|server| server.id == id).unwrap()
     }
 
@@ -201,7 +201,7 @@ mod tests {
     fn a_member_that_is_fenced_is_not_well_however_quickly_it_answers() {
         let mut tracker = Tracker::new(at(0));
         for (ms, fenced) in [(100, false), (200, true), (300, false)] {
-            let two = MemberSeen { fenced, ..member(2, Some(10), Some(1)) };
+            let two = ObservedMember { fenced, ..member(2, Some(10), Some(1)) };
             let seen = seen(10, vec![member(1, Some(10), Some(0)), two]);
             tracker.look(&seen, &LIMITS, at(ms));
             assert_eq!(server(&tracker, &seen, 2).healthy, !fenced, "at {ms}");

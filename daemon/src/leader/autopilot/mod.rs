@@ -70,9 +70,11 @@ impl Duty {
     async fn round(&mut self) -> Result<(), StateError> {
         let consensus = self.deps.consensus.clone();
         // Held until the change is made, so that the observations remain true until then.
-        let Some(_turn) = consensus.membership().change_turn().await else { return Ok(()) };
+        let Some(_turn) = consensus.membership().change_permit().await else { return Ok(()) };
         let policy = consensus.membership().autopilot_config()?.config;
-        let Some(seen) = consensus.membership().seen()?.filter(|seen| seen.term == self.term) else { return Ok(()) };
+        let Some(seen) = consensus.membership().leader_view()?.filter(|seen| seen.term == self.term) else {
+            return Ok(());
+        };
         let now = self.deps.clock.now();
         self.tracker.look(&seen, &Limits::of(&policy, &self.deps), now);
         let inputs = self.tracker.inputs(&seen, self.deps.seats);
@@ -86,7 +88,7 @@ impl Duty {
         Ok(())
     }
 
-    fn publish(&self, seen: &crate::raft::Seen, plan: &Plan) {
+    fn publish(&self, seen: &crate::raft::LeaderView, plan: &Plan) {
         let wall = self.deps.clock.wall().as_millis();
         let report = self.tracker.report(seen, self.deps.clock.now(), wall, &plan.notes);
         let servers = report.servers.iter().map(|server| (server.id, server.healthy)).collect();
@@ -127,7 +129,7 @@ struct Limits {
 
 impl Limits {
     fn of(policy: &AutopilotConfig, deps: &LeaderDeps) -> Limits {
-        let contact_max = deps.consensus.membership().contact_max(policy.last_contact_threshold);
+        let contact_max = deps.consensus.membership().silence_threshold(policy.last_contact_threshold);
         Limits { contact_max, trailing_max: policy.max_trailing_logs }
     }
 }

@@ -8,7 +8,7 @@ use crate::clock::Clock;
 use crate::config::OfflineArchive;
 use crate::telemetry::chain;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use konsul_api::archive::{ArchiveFacts, ReplayAnswer, VerifyAnswer};
+use konsul_api::archive::{ArchiveInfo, ReplayResponse, VerifyResponse};
 use konsul_api::time::millis;
 use konsul_api::time::rfc3339;
 use konsul_state::StateError;
@@ -61,16 +61,16 @@ pub(super) fn of(path: &Path, error: &ArchiveError) -> (u8, String) {
     (code, format!("{}: {}", path.display(), chain(error)))
 }
 
-fn inspect(path: &Path) -> Found<ArchiveFacts> {
+fn inspect(path: &Path) -> Found<ArchiveInfo> {
     Ok(open(path)?.facts())
 }
 
-fn verify(path: &Path, scratch: &Path) -> Found<VerifyAnswer> {
+fn verify(path: &Path, scratch: &Path) -> Found<VerifyResponse> {
     let began = Instant::now();
     let mut archive = open(path)?;
     let restored = archive.restore_on_trial(scratch, u64::MAX).map_err(|error| of(path, &error))?;
     let took_ms = millis(began.elapsed());
-    Ok(VerifyAnswer { archive: archive.facts(), digest: restored.digest.to_string(), took_ms })
+    Ok(VerifyResponse { archive: archive.facts(), digest: restored.digest.to_string(), took_ms })
 }
 
 /// Returns the exit code and the message for a replay that failed.
@@ -88,7 +88,7 @@ fn of_replay(error: &ReplayError) -> (u8, String) {
 }
 
 /// Creates an archive of an earlier state. `present`: the last entry that the cluster has applied by now.
-fn replay(path: &Path, segments: &Path, until: Until, present: Option<u64>, out: &Path) -> Found<ReplayAnswer> {
+fn replay(path: &Path, segments: &Path, until: Until, present: Option<u64>, out: &Path) -> Found<ReplayResponse> {
     let mut base = open(path)?;
     let mut log = Chain::open(segments, &base).map_err(|error| of_replay(&error.into()))?;
     let now_ms = Clock::start().wall().as_millis();
@@ -107,7 +107,7 @@ fn replay(path: &Path, segments: &Path, until: Until, present: Option<u64>, out:
     file.write_all(&made.head).map_err(written)?;
     made.content.seek(SeekFrom::Start(0)).map_err(written)?;
     std::io::copy(&mut made.content, &mut file).map_err(written)?;
-    Ok(ReplayAnswer { archive: made.facts(), time: rfc3339(reached.time_ms), beyond: reached.beyond })
+    Ok(ReplayResponse { archive: made.facts(), time: rfc3339(reached.time_ms), beyond: reached.beyond })
 }
 
 fn keys(path: &Path, prefix: &str) -> Found<Vec<Value>> {

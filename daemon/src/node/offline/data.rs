@@ -14,7 +14,7 @@ use crate::raft_types::{LogId, NodeInfo};
 use crate::storage::{self, Identity, OfflineNode};
 use crate::telemetry::chain;
 use konsul_api::epoch::recoveries;
-use konsul_api::recover::{LogPosition, RecoverAnswer, StoppedNode};
+use konsul_api::recover::{LogPosition, RecoverResponse, StoppedNode};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -76,7 +76,7 @@ fn place(id: Option<LogId>) -> LogPosition {
 }
 
 /// Recovers the cluster. `last` is the last log entry at the time of planning: if it has changed, the node ran in between.
-fn recover(config: &Config, node_id: u64, last: LogPosition) -> Found<RecoverAnswer> {
+fn recover(config: &Config, node_id: u64, last: LogPosition) -> Found<RecoverResponse> {
     let dir = &config.storage.data_dir;
     work_as_owner(dir, Some(&config.storage.state_dir))?;
     let left = look(dir)?;
@@ -108,11 +108,11 @@ fn recover(config: &Config, node_id: u64, last: LogPosition) -> Found<RecoverAns
     let take_over = take_over(dir, Fork { epoch: identity.epoch, term: last.term, index: last.index }, former)?;
     let epoch = take_over.epoch;
     let backup = back_up(dir, recoveries(epoch))?;
-    let noted = take_over.store(dir).and_then(|()| storage::return_from_behind(dir));
+    let noted = take_over.store(dir).and_then(|()| storage::clear_left_behind(dir));
     noted.map_err(|error| (FAILED, format!("{}; nothing was changed", chain(&error))))?;
-    let entry = surgery(config, Identity { epoch, former: false, ..identity.clone() }, info)
+    let entry = surgery(config, Identity { epoch, is_founder: false, ..identity.clone() }, info)
         .map_err(|why| (FAILED, format!("{why}; a copy of the previous data is in {}", backup.display())))?;
-    Ok(RecoverAnswer {
+    Ok(RecoverResponse {
         name: identity.name,
         node_id,
         cluster_id: uuid::Uuid::from_bytes(identity.cluster_id).to_string(),

@@ -137,7 +137,7 @@ fn writes(command: &[u8], is_of_client: bool) -> Result<Vec<Value>, DecodeError>
         Command::Group(members) => {
             members.into_iter().map(|member| writes(member, false)).collect::<Result<Vec<_>, _>>()?.concat()
         }
-        Command::RightsChecked { command, .. } => writes(command, true)?,
+        Command::AclChecked { command, .. } => writes(command, true)?,
         Command::Kv(write) => vec![of_key(write)],
         Command::Batch(batch) => batch.ops.into_iter().map(of_key).collect(),
         Command::Txn(ops) => ops.iter().filter_map(of_txn).collect(),
@@ -209,7 +209,7 @@ mod tests {
         let txn =
             encoded(&Command::Txn(vec![TxnOp::Get { key: b"a" }, TxnOp::Write(KvWrite::Delete { key: b"\xff" })]));
         let of_node = encoded(&Command::Catalog(CatalogWrite::Register(Registration::default())));
-        let of_client = encoded(&Command::RightsChecked { known: 0, by: None, command: &of_node });
+        let of_client = encoded(&Command::AclChecked { known: 0, by: None, command: &of_node });
         let group = encoded(&Command::Group(vec![&set, &of_node, &txn, &of_client]));
         let expected = [
             json!({ "op": "set", "key": "a", "value": "dg==", "flags": 7 }),
@@ -221,7 +221,8 @@ mod tests {
 
     #[test]
     fn the_fork_applies_to_the_epoch_that_it_ended_and_to_rivals() {
-        let identity = |epoch| Identity { cluster_id: [7; 16], node_id: 1, name: String::new(), former: false, epoch };
+        let identity =
+            |epoch| Identity { cluster_id: [7; 16], node_id: 1, name: String::new(), is_founder: false, epoch };
         let fork = Fork { epoch: 1_000_001, term: 3, index: 9 };
         let found = |epoch, told| fork_of(&identity(epoch), &identity(2_000_002), ToldFork(told)).ok();
         let table = [

@@ -16,7 +16,7 @@ pub(super) fn run(dir: &Path) -> ExitCode {
     match write_pages(dir) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            telemetry::tell(&failed(format!("write manual pages to {}", dir.display()), &error).1);
+            telemetry::print_early(&failed(format!("write manual pages to {}", dir.display()), &error).1);
             ExitCode::from(FAILED)
         }
     }

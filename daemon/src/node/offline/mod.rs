@@ -18,7 +18,7 @@ mod units;
 
 use crate::config::{Args, Config, Offline};
 use crate::metrics::Metrics;
-use crate::storage::{self, LookError, OfflineNode, OpenError, Storage};
+use crate::storage::{self, InspectError, OfflineNode, OpenError, Storage};
 use crate::telemetry::{self, chain};
 use crate::watch::Watches;
 use konsul_api::epoch;
@@ -61,7 +61,7 @@ fn tell<T: Serialize>(found: Found<T>) -> ExitCode {
             }
         }
         Err((code, why)) => {
-            telemetry::tell(&why);
+            telemetry::print_early(&why);
             ExitCode::from(code)
         }
     }
@@ -69,10 +69,10 @@ fn tell<T: Serialize>(found: Found<T>) -> ExitCode {
 
 /// Inspects the data of the node in this data directory.
 fn look(dir: &Path) -> Found<OfflineNode> {
-    storage::look(dir).map_err(|error| {
+    storage::inspect_node(dir).map_err(|error| {
         let code = match &error {
-            LookError::NoNode { .. } | LookError::Open { source: OpenError::InUse { .. }, .. } => PRECONDITION,
-            LookError::Open { .. } => FAILED,
+            InspectError::NoNode { .. } | InspectError::Open { source: OpenError::InUse { .. }, .. } => PRECONDITION,
+            InspectError::Open { .. } => FAILED,
         };
         (code, chain(&error))
     })

@@ -20,7 +20,7 @@ use crate::peer;
 use crate::storage::{self, OfflineNode};
 use crate::telemetry::chain;
 use futures_util::future::join_all;
-use konsul_api::recover::RejoinAnswer;
+use konsul_api::recover::RejoinResponse;
 use std::io;
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs as _};
 use std::path::Path;
@@ -35,7 +35,7 @@ fn refused(why: &str) -> (u8, String) {
 }
 
 /// Reads the token from standard input. If this is interrupted, running it again completes it.
-pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> Found<RejoinAnswer> {
+pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> Found<RejoinResponse> {
     let text = io::read_to_string(io::stdin()).map_err(|error| (FAILED, format!("read the token: {error}")))?;
     let token = Token::parse(&text).map_err(|error| (PRECONDITION, chain(&error)))?;
     if !matches!(token.purpose(), Purpose::Join { .. }) {
@@ -88,16 +88,17 @@ pub(super) fn rejoin(config: Config, allow_lost_writes: bool) -> Found<RejoinAns
     let written = keep_token(dir, &token)
         .and_then(|()| storage::set_aside_later(dir, WHY))
         // Last, because the node does not start before.
-        .and_then(|()| storage::return_from_behind(dir));
+        .and_then(|()| storage::clear_left_behind(dir));
     written.map_err(|error| (FAILED, chain(&error)))?;
-    Ok(RejoinAnswer { name: config.node.name.clone(), data_dir: dir.display().to_string(), discarded })
+    Ok(RejoinResponse { name: config.node.name.clone(), data_dir: dir.display().to_string(), discarded })
 }
 
 /// Returns the clusters in the certificates of the hosts that the token names. Asking them uses no token and adds no member. The CA in the
 /// token would not decide it, because a cluster may have replaced its CA while this node was away.
 fn clusters_of_contacts(token: &Token, listen: SocketAddr) -> Found<Vec<[u8; 16]>> {
     let others = token.contacts().iter().filter(|contact| !is_own(contact, listen));
-    let shown = network_runtime()?.block_on(join_all(others.map(|contact| peer::who(contact, HANDSHAKE_TIMEOUT))));
+    let shown =
+        network_runtime()?.block_on(join_all(others.map(|contact| peer::server_identity(contact, HANDSHAKE_TIMEOUT))));
     Ok(shown.into_iter().filter_map(|shown| Some(shown.ok()??.member?.cluster_id)).collect())
 }
 

@@ -16,7 +16,7 @@ use crate::node::datacenter;
 use crate::raft_types::NodeInfo;
 use crate::storage::{Identity, OpenError};
 use crate::telemetry::chain;
-use konsul_api::archive::OfflineRestoreAnswer;
+use konsul_api::archive::OfflineRestoreResponse;
 use konsul_api::number::to_u64;
 use konsul_state::{ANONYMOUS, AuditEvent, StateError, Store};
 use std::io;
@@ -33,7 +33,7 @@ enum KeepError {
     Begin(#[from] io::Error),
 }
 
-pub(super) fn restore(config: &Config, path: &Path) -> Found<OfflineRestoreAnswer> {
+pub(super) fn restore(config: &Config, path: &Path) -> Found<OfflineRestoreResponse> {
     let data_dir = &config.storage.data_dir;
     let refused = |why: String| (PRECONDITION, format!("{why}; nothing was changed"));
     if data_dir.join("raft").exists() || data_dir.join("snap").exists() {
@@ -73,12 +73,13 @@ pub(super) fn restore(config: &Config, path: &Path) -> Found<OfflineRestoreAnswe
             rpc: config.peer.advertise.clone().unwrap_or_default(),
             http: config.http.advertise.clone(),
         };
-        let identity = Identity { cluster_id: header.cluster_id, node_id, name: name.clone(), former: false, epoch };
+        let identity =
+            Identity { cluster_id: header.cluster_id, node_id, name: name.clone(), is_founder: false, epoch };
         let term = header.last.committed_leader_id().term + 1;
         let mut storage = open_storage(config)?;
         let runtime = tokio::runtime::Builder::new_current_thread().build()?;
         runtime.block_on(async {
-            storage.begin_with(restored.store(), identity, info, (term, forwarded.last.get())).await?;
+            storage.bootstrap_from(restored.store(), identity, info, (term, forwarded.last.get())).await?;
             storage.close().await
         })?;
         Ok(forwarded)
@@ -89,7 +90,7 @@ pub(super) fn restore(config: &Config, path: &Path) -> Found<OfflineRestoreAnswe
     })?;
     let cluster_id = uuid::Uuid::from_bytes(header.cluster_id).to_string();
     let index = last.get();
-    Ok(OfflineRestoreAnswer { archive: archive.facts(), cluster_id, epoch, name, node_id, index, tokens, datacenter })
+    Ok(OfflineRestoreResponse { archive: archive.facts(), cluster_id, epoch, name, node_id, index, tokens, datacenter })
 }
 
 /// Stores the name in the archive, as a joining server stores that of its cluster. Returns the name that the node will use.

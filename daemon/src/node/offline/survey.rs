@@ -14,7 +14,7 @@ use crate::storage::{self, Identity};
 use crate::telemetry::chain;
 use futures_util::future::join_all;
 use konsul_api::archive::ArchivedMember;
-use konsul_api::recover::{AskedMember, MemberReply, Survey};
+use konsul_api::recover::{MemberReply, MemberSurvey, SurveyedMember};
 use std::io;
 use std::path::Path;
 
@@ -26,7 +26,7 @@ const CREDENTIALS: [&str; 3] = [
 ];
 
 /// Reads the members from standard input.
-pub(super) fn survey(config: Config) -> Found<Survey> {
+pub(super) fn survey(config: Config) -> Found<MemberSurvey> {
     let members: Vec<ArchivedMember> =
         serde_json::from_reader(io::stdin()).map_err(|error| (FAILED, format!("read the members: {error}")))?;
     let dir = config.storage.data_dir.clone();
@@ -56,21 +56,21 @@ pub(super) fn survey(config: Config) -> Found<Survey> {
             Ok(pool) => ask(pool, &member.rpc).await,
             Err(error) => MemberReply::Silent(format!("read the certificates of this node: {}", chain(error))),
         };
-        AskedMember { name: member.name, voter: member.voter, reply }
+        SurveyedMember { name: member.name, voter: member.voter, reply }
     });
     let members = runtime.block_on(join_all(asked));
     let cluster_id = uuid::Uuid::from_bytes(cluster_id).to_string();
     let missing_bytes =
         safety_copy::missing_bytes(&dir).map_err(|error| failed("measure the log".to_owned(), &error))?;
     let data_dir = dir.display().to_string();
-    Ok(Survey { data_dir, cluster_id, node_id, epoch, lacks_sealing_key, missing_bytes, members })
+    Ok(MemberSurvey { data_dir, cluster_id, node_id, epoch, lacks_sealing_key, missing_bytes, members })
 }
 
 /// Returns the take-over that has made this node the only member, unless the node has run since.
 fn unstarted(dir: &Path, members: &[ArchivedMember], epoch: u32) -> Option<TakeOver> {
     let take_over = TakeOver::load(dir).ok()?.filter(|it| it.epoch == epoch && members.len() == 1)?;
     // This fails while the node runs.
-    let last = storage::look(dir).ok()?.last?;
+    let last = storage::inspect_node(dir).ok()?.last?;
     (last.index == take_over.fork.index + 1).then_some(take_over)
 }
 

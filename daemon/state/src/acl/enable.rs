@@ -31,8 +31,8 @@ impl Proposal for EnableAcl<'_> {
     const LABELS: &'static [&'static str] = &["acl"];
     const SINCE: u32 = VERSION_OF_SESSIONS;
 
-    fn outcome(answer: Outcome) -> Result<bool, NotApplied> {
-        match answer {
+    fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
+        match reply {
             Outcome::Group(each) => each.into_iter().next().map_or_else(|| Err(Outcome::None.into()), written),
             other => Err(other.into()),
         }

@@ -1,9 +1,9 @@
 //! Logins. An auth method says which issuer's signed tokens are accepted, and binding rules say which identities and roles a login gets.
 
-use super::rights_check::touch;
+use super::permission_check::touch;
 use super::row::AclToken;
 use crate::fields::{fields, variants};
-use crate::rows::{self, Put, key_refusal, size_refusal};
+use crate::rows::{self, PutEffect, key_refusal, size_refusal};
 use crate::schema::{ACL_BINDINGS, ACL_METHODS, ACL_SECRETS, ACL_TOKENS};
 use crate::writes::Writes;
 use crate::{Index, Outcome, StateError};
@@ -71,7 +71,7 @@ pub(super) fn put_method(w: &mut Writes<'_>, index: Index, method: &AclMethod<'_
     if at.len(&w.txn)? >= ACL_LOGINS_MAX && at.get(&w.txn, method.name.as_bytes())?.is_none() {
         return Ok(Outcome::Refused(format!("there are already {ACL_LOGINS_MAX} auth methods; delete some first")));
     }
-    if rows::put(w, index, ACL_METHODS, method.name.as_bytes(), method)? != Put::Same {
+    if rows::put(w, index, ACL_METHODS, method.name.as_bytes(), method)? != PutEffect::Same {
         touch(w, index, false);
     }
     Ok(Outcome::Written(true))
@@ -91,7 +91,7 @@ pub(super) fn put_binding(w: &mut Writes<'_>, index: Index, binding: &AclBinding
     if at.len(&w.txn)? >= ACL_LOGINS_MAX && at.get(&w.txn, &binding.id)?.is_none() {
         return Ok(Outcome::Refused(format!("there are already {ACL_LOGINS_MAX} binding rules; delete some first")));
     }
-    if rows::put(w, index, ACL_BINDINGS, &binding.id, binding)? != Put::Same {
+    if rows::put(w, index, ACL_BINDINGS, &binding.id, binding)? != PutEffect::Same {
         touch(w, index, false);
     }
     Ok(Outcome::Written(true))

@@ -1,6 +1,6 @@
 //! Rules: the resources that a client may use, and the level of access.
 
-use super::text::{Member, Value, parse};
+use super::text::{Field, Value, parse};
 
 /// The kind of resource that a rule applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -67,9 +67,9 @@ const RESOURCES: [(&str, Resource, bool); 10] = [
     ("session", Resource::Session, true),
 ];
 /// Rules of newer versions of Consul, for features that Konsul does not have. They have no effect.
-const WITHOUT_EFFECT: [&str; 3] = ["mesh", "peering", "intentions"];
+const IGNORED_RESOURCES: [&str; 3] = ["mesh", "peering", "intentions"];
 /// Settings that a rule may contain in addition to `policy`. They have no effect.
-const BESIDE: [&str; 2] = ["intentions", "sentinel"];
+const IGNORED_SETTINGS: [&str; 2] = ["intentions", "sentinel"];
 
 impl Resource {
     /// Returns the spelling in policies.
@@ -78,7 +78,7 @@ impl Resource {
     }
 
     /// Returns the resource with this spelling. Upper and lower case are equal.
-    pub fn of_word(word: &str) -> Option<Resource> {
+    pub fn from_word(word: &str) -> Option<Resource> {
         RESOURCES.iter().find(|(known, ..)| known.eq_ignore_ascii_case(word)).map(|(_, resource, _)| *resource)
     }
 
@@ -106,7 +106,7 @@ impl Level {
 
     /// Returns the level with this spelling. Upper and lower case are equal, because a rule that is meant to deny access must not allow it
     /// because of its spelling.
-    pub fn of_word(word: &str) -> Option<Level> {
+    pub fn from_word(word: &str) -> Option<Level> {
         Level::ALL.into_iter().find(|level| level.word().eq_ignore_ascii_case(word))
     }
 
@@ -141,21 +141,21 @@ impl Rule {
     /// Parses the rules of a policy. The error names the mistake and its line.
     pub fn parse(text: &str) -> Result<Vec<Rule>, String> {
         let mut rules: Vec<Rule> = Vec::new();
-        for member in parse(text)? {
-            let word = member.name.to_ascii_lowercase();
+        for field in parse(text)? {
+            let word = field.name.to_ascii_lowercase();
             let (name, is_prefix) = word.strip_suffix("_prefix").map_or((word.as_str(), false), |name| (name, true));
             let known = RESOURCES.iter().find(|(known, _, has_names)| *known == name && (*has_names || !is_prefix));
             match known {
-                Some((_, resource, true)) => named(*resource, is_prefix, &member, &member.value, &mut rules)?,
+                Some((_, resource, true)) => parse_named(*resource, is_prefix, &field, &field.value, &mut rules)?,
                 Some((_, resource, false)) => {
                     if rules.iter().any(|rule| rule.resource == *resource) {
-                        return Err(format!("line {}: {} appears twice; remove one of them", member.line, member.name));
+                        return Err(format!("line {}: {} appears twice; remove one of them", field.line, field.name));
                     }
-                    let level = level(*resource, &member, &member.value)?;
+                    let level = level(*resource, &field, &field.value)?;
                     rules.push(Rule::new(*resource, "", false, level));
                 }
-                None if WITHOUT_EFFECT.contains(&word.as_str()) => {}
-                None => return Err(format!("line {}: there are no rules for {:?}", member.line, member.name)),
+                None if IGNORED_RESOURCES.contains(&word.as_str()) => {}
+                None => return Err(format!("line {}: there are no rules for {:?}", field.line, field.name)),
             }
         }
         Ok(rules)
@@ -163,27 +163,29 @@ impl Rule {
 }
 
 /// Parses `key "a" { policy = "read" }`, where the block may also be an object or a list of objects.
-fn named(
+fn parse_named(
     resource: Resource,
     is_prefix: bool,
-    member: &Member,
+    field: &Field,
     value: &Value,
     rules: &mut Vec<Rule>,
 ) -> Result<(), String> {
     match value {
-        Value::List(values) => values.iter().try_for_each(|value| named(resource, is_prefix, member, value, rules)),
-        Value::Object(members) => members.iter().try_for_each(|rule| {
+        Value::List(values) => {
+            values.iter().try_for_each(|value| parse_named(resource, is_prefix, field, value, rules))
+        }
+        Value::Object(fields) => fields.iter().try_for_each(|rule| {
             let level = level_of_block(resource, rule, &rule.value)?;
             rules.push(Rule::new(resource, &rule.name, is_prefix, level));
             Ok(())
         }),
-        Value::Text(_) | Value::Other => Err(format!("line {}: {} needs a name and a block", member.line, member.name)),
+        Value::Text(_) | Value::Other => Err(format!("line {}: {} needs a name and a block", field.line, field.name)),
     }
 }
 
-fn level_of_block(resource: Resource, rule: &Member, value: &Value) -> Result<Level, String> {
-    let members = match value {
-        Value::Object(members) => members,
+fn level_of_block(resource: Resource, rule: &Field, value: &Value) -> Result<Level, String> {
+    let fields = match value {
+        Value::Object(fields) => fields,
         // JSON that was converted from HCL has each block in a list.
         Value::List(values) if values.len() == 1 => return level_of_block(resource, rule, &values[0]),
         Value::List(_) | Value::Text(_) | Value::Other => {
@@ -191,26 +193,26 @@ fn level_of_block(resource: Resource, rule: &Member, value: &Value) -> Result<Le
         }
     };
     let mut found = None;
-    for member in members {
-        match member.name.to_ascii_lowercase().as_str() {
-            "policy" => found = Some(level(resource, member, &member.value)?),
-            other if BESIDE.contains(&other) => {}
-            _ => return Err(format!("line {}: unknown field {:?}", member.line, member.name)),
+    for field in fields {
+        match field.name.to_ascii_lowercase().as_str() {
+            "policy" => found = Some(level(resource, field, &field.value)?),
+            other if IGNORED_SETTINGS.contains(&other) => {}
+            _ => return Err(format!("line {}: unknown field {:?}", field.line, field.name)),
         }
     }
     found.ok_or_else(|| format!("line {}: {:?} has no `policy`", rule.line, rule.name))
 }
 
-fn level(resource: Resource, member: &Member, value: &Value) -> Result<Level, String> {
+fn level(resource: Resource, field: &Field, value: &Value) -> Result<Level, String> {
     let Value::Text(word) = value else {
-        return Err(format!("line {}: a text is expected: read, write or deny", member.line));
+        return Err(format!("line {}: a text is expected: read, write or deny", field.line));
     };
-    match Level::of_word(word) {
+    match Level::from_word(word) {
         Some(Level::List) if resource != Resource::Key => {
-            Err(format!("line {}: only keys support `list`; use read, write or deny", member.line))
+            Err(format!("line {}: only keys support `list`; use read, write or deny", field.line))
         }
         Some(level) => Ok(level),
-        None => Err(format!("line {}: {word:?} is not read, write, list or deny", member.line)),
+        None => Err(format!("line {}: {word:?} is not read, write, list or deny", field.line)),
     }
 }
 

@@ -11,14 +11,14 @@ const DEPTH_MAX: usize = 8;
 pub(super) enum Value {
     Text(String),
     /// The fields in their order. A name may occur twice.
-    Object(Vec<Member>),
+    Object(Vec<Field>),
     List(Vec<Value>),
     /// A number, or a word without quotes. No rule contains one.
     Other,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Member {
+pub(super) struct Field {
     pub(super) name: String,
     pub(super) value: Value,
     /// The line of the field, counted from 1.
@@ -26,13 +26,13 @@ pub(super) struct Member {
 }
 
 /// Parses all fields of the text. The error names the line.
-pub(super) fn parse(text: &str) -> Result<Vec<Member>, String> {
+pub(super) fn parse(text: &str) -> Result<Vec<Field>, String> {
     let mut parser = Parser { text: text.trim_start_matches('\u{feff}'), at: 0, counted: 0, line: 1 };
-    parser.skip()?;
-    let is_json = parser.takes(b'{');
-    let members = parser.members(is_json, 0)?;
-    parser.skip()?;
-    if parser.at < parser.text.len() { Err(parser.wrong("there is text after the end")) } else { Ok(members) }
+    parser.skip_trivia()?;
+    let is_json = parser.eat(b'{');
+    let fields = parser.fields(is_json, 0)?;
+    parser.skip_trivia()?;
+    if parser.at < parser.text.len() { Err(parser.error("there is text after the end")) } else { Ok(fields) }
 }
 
 struct Parser<'t> {
@@ -55,7 +55,7 @@ impl Parser<'_> {
         self.line
     }
 
-    fn wrong(&self, what: &str) -> String {
+    fn error(&self, what: &str) -> String {
         format!("line {}: {what}", self.line())
     }
 
@@ -67,20 +67,20 @@ impl Parser<'_> {
         self.text.as_bytes().get(self.at).copied()
     }
 
-    fn takes(&mut self, byte: u8) -> bool {
+    fn eat(&mut self, byte: u8) -> bool {
         let is_next = self.next() == Some(byte);
         self.at += usize::from(is_next);
         is_next
     }
 
     /// Skips white space, commas and comments between two fields.
-    fn skip(&mut self) -> Result<(), String> {
+    fn skip_trivia(&mut self) -> Result<(), String> {
         loop {
             let rest = self.rest();
             if rest.starts_with('#') || rest.starts_with("//") {
                 self.at += rest.find('\n').unwrap_or(rest.len());
             } else if rest.starts_with("/*") {
-                self.at += 2 + rest.find("*/").ok_or_else(|| self.wrong("a comment is not closed"))?;
+                self.at += 2 + rest.find("*/").ok_or_else(|| self.error("a comment is not closed"))?;
             } else if let Some(first) = rest.chars().next().filter(|first| first.is_whitespace() || *first == ',') {
                 self.at += first.len_utf8();
             } else {
@@ -89,56 +89,56 @@ impl Parser<'_> {
         }
     }
 
-    fn members(&mut self, is_closed: bool, depth: usize) -> Result<Vec<Member>, String> {
+    fn fields(&mut self, is_closed: bool, depth: usize) -> Result<Vec<Field>, String> {
         let mut members = Vec::new();
         loop {
-            self.skip()?;
-            if is_closed && self.takes(b'}') {
+            self.skip_trivia()?;
+            if is_closed && self.eat(b'}') {
                 return Ok(members);
             }
             if self.next().is_none() {
-                return if is_closed { Err(self.wrong("a block is not closed: } is missing")) } else { Ok(members) };
+                return if is_closed { Err(self.error("a block is not closed: } is missing")) } else { Ok(members) };
             }
-            members.push(self.member(depth)?);
+            members.push(self.field(depth)?);
         }
     }
 
     /// Parses `name = value`, `"name": value`, `name { … }` or `name "label" { … }`.
-    fn member(&mut self, depth: usize) -> Result<Member, String> {
+    fn field(&mut self, depth: usize) -> Result<Field, String> {
         let line = self.count_lines();
         if depth > DEPTH_MAX {
-            return Err(self.wrong("blocks are nested too deeply"));
+            return Err(self.error("blocks are nested too deeply"));
         }
         let name = self.name()?;
-        self.skip()?;
-        let value = if self.takes(b'=') || self.takes(b':') {
-            self.skip()?;
+        self.skip_trivia()?;
+        let value = if self.eat(b'=') || self.eat(b':') {
+            self.skip_trivia()?;
             self.value(depth)?
-        } else if self.takes(b'{') {
-            Value::Object(self.members(true, depth + 1)?)
+        } else if self.eat(b'{') {
+            Value::Object(self.fields(true, depth + 1)?)
         } else {
-            Value::Object(vec![self.member(depth + 1)?])
+            Value::Object(vec![self.field(depth + 1)?])
         };
-        Ok(Member { name, value, line })
+        Ok(Field { name, value, line })
     }
 
     fn value(&mut self, depth: usize) -> Result<Value, String> {
         if self.next() == Some(b'"') {
             return self.string().map(Value::Text);
         }
-        if self.takes(b'{') {
-            return self.members(true, depth + 1).map(Value::Object);
+        if self.eat(b'{') {
+            return self.fields(true, depth + 1).map(Value::Object);
         }
-        if !self.takes(b'[') {
+        if !self.eat(b'[') {
             return self.name().map(|_word| Value::Other);
         }
         if depth > DEPTH_MAX {
-            return Err(self.wrong("lists are nested too deeply"));
+            return Err(self.error("lists are nested too deeply"));
         }
         let mut values = Vec::new();
         loop {
-            self.skip()?;
-            if self.takes(b']') {
+            self.skip_trivia()?;
+            if self.eat(b']') {
                 return Ok(Value::List(values));
             }
             values.push(self.value(depth + 1)?);
@@ -153,7 +153,7 @@ impl Parser<'_> {
         let rest = self.rest();
         let length = rest.find(|c| !is_part(c)).unwrap_or(rest.len());
         if length == 0 {
-            return Err(self.wrong("a name is expected"));
+            return Err(self.error("a name is expected"));
         }
         let name = rest[..length].to_owned();
         self.at += length;
@@ -166,14 +166,14 @@ impl Parser<'_> {
         loop {
             let rest = self.rest();
             let Some(end) = rest.find(['"', '\\', '\n']) else {
-                return Err(self.wrong("a text is not closed: \" is missing"));
+                return Err(self.error("a text is not closed: \" is missing"));
             };
             text.push_str(&rest[..end]);
             let found = rest.as_bytes()[end];
             self.at += end + 1;
             match found {
                 b'"' => return Ok(text),
-                b'\n' => return Err(self.wrong("a text is not closed: \" is missing in the previous line")),
+                b'\n' => return Err(self.error("a text is not closed: \" is missing in the previous line")),
                 _ => text.push(self.escaped()?),
             }
         }
@@ -188,9 +188,9 @@ impl Parser<'_> {
             Some(byte @ (b'"' | b'\\' | b'/')) => (char::from(*byte), 1),
             Some(b'u') => {
                 let digits = rest.get(1..5).and_then(|digits| u32::from_str_radix(digits, 16).ok());
-                (digits.and_then(char::from_u32).ok_or_else(|| self.wrong("\\u needs four digits"))?, 5)
+                (digits.and_then(char::from_u32).ok_or_else(|| self.error("\\u needs four digits"))?, 5)
             }
-            _ => return Err(self.wrong("an unknown escape")),
+            _ => return Err(self.error("an unknown escape")),
         };
         self.at += length;
         Ok(character)

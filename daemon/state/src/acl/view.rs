@@ -1,7 +1,7 @@
 //! Reads access control: finds the token of a secret, and the rules of this token.
 
 use super::login::{AclBinding, AclMethod};
-use super::rights::Rights;
+use super::permissions::Permissions;
 use super::row::{AclPolicy, AclRole, AclToken, Identities};
 use super::rule::{Level, Resource, Rule};
 use crate::codec::{DecodeError, Reader};
@@ -38,11 +38,11 @@ variants!(AclMode { 0 => Off, 1 => Watch, 2 => On });
 
 /// The token that a client sent, and its permissions.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holder {
+pub struct ResolvedToken {
     /// The accessor of the token.
     pub accessor: [u8; 16],
     /// The permissions that the token grants.
-    pub rights: Rights,
+    pub permissions: Permissions,
     /// The time from which the token is invalid; 0: it does not expire.
     pub expires_ms: u64,
 }
@@ -69,7 +69,7 @@ impl View {
     }
 
     /// Whether only administrators of a host may administer the cluster while access control is off.
-    pub fn acl_is_hosts_only(&self) -> Result<bool, StateError> {
+    pub fn is_local_admin_only(&self) -> Result<bool, StateError> {
         Ok(self.store.tables.at(SM).get(&self.txn, sm::ACL_ADMINISTRATION)?.is_some_and(|record| record == [1]))
     }
 
@@ -91,7 +91,7 @@ impl View {
     }
 
     /// Returns the index of the newest change that may have revoked permissions of a client.
-    pub fn rights_taken(&self) -> Result<Index, StateError> {
+    pub fn revocation_index(&self) -> Result<Index, StateError> {
         Ok(Index::new(TableIndexes::load(&self.store.tables, &self.txn)?.of(ACL_SECRETS)))
     }
 
@@ -162,7 +162,11 @@ impl View {
 
     /// Returns the token whose secret has this hash, or without a hash the anonymous token. `None`: no token has this secret. The caller
     /// checks whether the token has expired.
-    pub fn acl_holder(&self, secret: Option<&[u8; 32]>, datacenter: &str) -> Result<Option<Holder>, StateError> {
+    pub fn acl_resolve(
+        &self,
+        secret: Option<&[u8; 32]>,
+        datacenter: &str,
+    ) -> Result<Option<ResolvedToken>, StateError> {
         let accessor = match secret {
             None => ANONYMOUS,
             Some(secret) => match self.store.tables.at(ACL_SECRETS).get(&self.txn, secret)? {
@@ -174,7 +178,11 @@ impl View {
         };
         let Some(token) = self.acl_token(&accessor)?.map(|row| row.value) else {
             // The anonymous token does not exist, so these clients have no permissions.
-            return Ok(secret.is_none().then(|| Holder { accessor, rights: Rights::default(), expires_ms: 0 }));
+            return Ok(secret.is_none().then(|| ResolvedToken {
+                accessor,
+                permissions: Permissions::default(),
+                expires_ms: 0,
+            }));
         };
         let mut rules = Vec::new();
         self.add_policies(&token.policies, datacenter, &mut rules)?;
@@ -185,21 +193,21 @@ impl View {
                 add_identities(&role.identities, datacenter, &mut rules);
             }
         }
-        Ok(Some(Holder {
+        Ok(Some(ResolvedToken {
             accessor,
-            rights: Rights::of(&rules).with_lists_apart(self.acl_key_list()?),
+            permissions: Permissions::of(&rules).with_list_level(self.acl_key_list()?),
             expires_ms: token.expires_ms,
         }))
     }
 
     /// Returns the permissions of the role with this name; `None`: there is no such role.
-    pub fn acl_role_rights(&self, name: &str, datacenter: &str) -> Result<Option<Rights>, StateError> {
+    pub fn acl_role_permissions(&self, name: &str, datacenter: &str) -> Result<Option<Permissions>, StateError> {
         let Some(id) = self.acl_role_named(name)? else { return Ok(None) };
         let Some(role) = self.acl_role(&id)?.map(|row| row.value) else { return Ok(None) };
         let mut rules = Vec::new();
         self.add_policies(&role.policies, datacenter, &mut rules)?;
         add_identities(&role.identities, datacenter, &mut rules);
-        Ok(Some(Rights::of(&rules)))
+        Ok(Some(Permissions::of(&rules)))
     }
 
     fn add_policies(&self, ids: &[[u8; 16]], datacenter: &str, rules: &mut Vec<Rule>) -> Result<(), StateError> {
@@ -208,7 +216,9 @@ impl View {
         for id in ids {
             if *id == MANAGEMENT {
                 rules.extend(parsed(MANAGEMENT_RULES)?);
-            } else if let Some(policy) = self.acl_policy(id)?.filter(|row| is_in(&row.value.datacenters, datacenter)) {
+            } else if let Some(policy) =
+                self.acl_policy(id)?.filter(|row| applies_in(&row.value.datacenters, datacenter))
+            {
                 rules.extend(parsed(policy.value.rules)?);
             }
         }
@@ -216,13 +226,13 @@ impl View {
     }
 }
 
-fn is_in(datacenters: &[&str], here: &str) -> bool {
+fn applies_in(datacenters: &[&str], here: &str) -> bool {
     datacenters.is_empty() || datacenters.iter().any(|datacenter| datacenter.eq_ignore_ascii_case(here))
 }
 
 fn add_identities(identities: &Identities<'_>, datacenter: &str, rules: &mut Vec<Rule>) {
     let read = |resource| Rule::new(resource, "", true, Level::Read);
-    for service in identities.services.iter().filter(|service| is_in(&service.datacenters, datacenter)) {
+    for service in identities.services.iter().filter(|service| applies_in(&service.datacenters, datacenter)) {
         let proxy = format!("{}-sidecar-proxy", service.name);
         rules.extend([service.name, &proxy].map(|name| Rule::new(Resource::Service, name, false, Level::Write)));
         rules.extend([read(Resource::Service), read(Resource::Node)]);

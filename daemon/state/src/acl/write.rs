@@ -1,13 +1,13 @@
 //! Applies changes of access control.
 
 use super::login::{self, AclBinding, AclMethod};
-use super::rights_check::touch;
+use super::permission_check::touch;
 use super::row::{AclPolicy, AclRole, AclToken};
 use super::rule::Rule;
 use super::view::{ANONYMOUS, AclMode, MANAGEMENT, MANAGEMENT_NAME};
 use crate::fields::{Encode, encoded, variants};
 use crate::proposal::{LogCommand, proposal, written};
-use crate::rows::{self, Put, key_refusal, size_refusal};
+use crate::rows::{self, PutEffect, key_refusal, size_refusal};
 use crate::schema::{
     ACL_METHODS, ACL_POLICIES, ACL_POLICIES_BY_NAME, ACL_ROLES, ACL_ROLES_BY_NAME, ACL_SECRETS, ACL_TOKENS, SM, sm,
 };
@@ -151,7 +151,7 @@ fn put_policy(w: &mut Writes<'_>, index: Index, policy: &AclPolicy<'_>) -> Resul
     put_named(w, index, (ACL_POLICIES, ACL_POLICIES_BY_NAME), (policy.id, policy.name), policy)
 }
 
-fn full(w: &Writes<'_>, table: TableId, key: &[u8]) -> Result<Option<Outcome>, StateError> {
+fn refuse_if_full(w: &Writes<'_>, table: TableId, key: &[u8]) -> Result<Option<Outcome>, StateError> {
     let at = w.tables.at(table);
     let is_full = at.len(&w.txn)? >= ACL_ROWS_MAX && at.get(&w.txn, key)?.is_none();
     Ok(is_full.then(|| {
@@ -170,7 +170,7 @@ fn put_named(
     if let Some(why) = key_refusal("the name", name).or_else(|| size_refusal("it", row)) {
         return Ok(Outcome::Refused(why));
     }
-    if let Some(refused) = full(w, table, &id)? {
+    if let Some(refused) = refuse_if_full(w, table, &id)? {
         return Ok(refused);
     }
     if w.tables.at(by_name).get(&w.txn, name.as_bytes())?.is_some_and(|known| known != id) {
@@ -182,8 +182,8 @@ fn put_named(
     }
     let put = rows::put(w, index, table, &id, row)?;
     w.put(by_name, name.as_bytes(), &[&id])?;
-    if put != Put::Same {
-        touch(w, index, put == Put::Changed);
+    if put != PutEffect::Same {
+        touch(w, index, put == PutEffect::Changed);
     }
     Ok(Outcome::Written(true))
 }
@@ -218,7 +218,7 @@ fn put_token(w: &mut Writes<'_>, index: Index, token: &AclToken<'_>) -> Result<O
     if let Some(why) = size_refusal("the token", token) {
         return Ok(Outcome::Refused(why));
     }
-    if let Some(refused) = full(w, ACL_TOKENS, &token.accessor)? {
+    if let Some(refused) = refuse_if_full(w, ACL_TOKENS, &token.accessor)? {
         return Ok(refused);
     }
     if !token.method.is_empty() && w.tables.at(ACL_METHODS).get(&w.txn, token.method.as_bytes())?.is_none() {
@@ -236,9 +236,9 @@ fn put_token(w: &mut Writes<'_>, index: Index, token: &AclToken<'_>) -> Result<O
     }
     let put = rows::put(w, index, ACL_TOKENS, &token.accessor, token)?;
     w.put(ACL_SECRETS, &token.secret, &[&token.accessor])?;
-    if put != Put::Same {
+    if put != PutEffect::Same {
         // Other new tokens have no clients yet. Clients without a token may already be active when the anonymous token is created.
-        touch(w, index, put == Put::Changed || token.accessor == ANONYMOUS);
+        touch(w, index, put == PutEffect::Changed || token.accessor == ANONYMOUS);
     }
     Ok(Outcome::Written(true))
 }

@@ -1,9 +1,9 @@
 //! Writes the health checks of a host, or of one service on it.
 
 use super::{Service, service_names, touch_service};
-use crate::changes::Watched;
+use crate::changes::WatchKind;
 use crate::check::{Check, CheckStatus};
-use crate::rows::{self, Put, Row};
+use crate::rows::{self, PutEffect, Row};
 use crate::schema::{CHECKS, CHECKS_BY_SERVICE, SERVICES};
 use crate::writes::Writes;
 use crate::{Index, StateError, session};
@@ -27,7 +27,7 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, check: &Check<'_>) -> Result
     };
     let key = rows::key(&[check.node, check.id]);
     let old = w.tables.at(CHECKS).get(&w.txn, &key)?.map(<[u8]>::to_vec);
-    if rows::put(w, index, CHECKS, &key, &check)? == Put::Same {
+    if rows::put(w, index, CHECKS, &key, &check)? == PutEffect::Same {
         return Ok(Ok(()));
     }
     let old = old.as_deref().map(rows::decode::<Check<'_>>).transpose().map_err(|e| CHECKS.damaged(e))?;
@@ -55,12 +55,12 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, check: &Check<'_>) -> Result
 pub(super) fn touch(w: &mut Writes<'_>, index: Index, check: &Check<'_>) -> Result<(), StateError> {
     w.indexes.set(CHECKS, index.get());
     if !check.service_id.is_empty() {
-        return touch_service(w, index, Watched::Checks, check.service_name);
+        return touch_service(w, index, WatchKind::Checks, check.service_name);
     }
     // Clients that watch all checks are notified even if the host has no service.
-    w.changes.rows.push((Watched::Checks, Box::default()));
+    w.changes.rows.push((WatchKind::Checks, Box::default()));
     for name in service_names(w, check.node)? {
-        touch_service(w, index, Watched::Checks, &name)?;
+        touch_service(w, index, WatchKind::Checks, &name)?;
     }
     Ok(())
 }

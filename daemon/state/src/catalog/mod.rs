@@ -25,11 +25,11 @@ pub use write::{CatalogWrite, CheckReport, Deregistration};
 
 pub(crate) use check::put as put_check;
 pub(crate) use node::put as put_node;
-pub(crate) use register::{no_room, refusal};
+pub(crate) use register::{capacity_refusal, refusal};
 pub(crate) use remove::{remove_check, remove_node, remove_service};
 pub(crate) use service::put as put_service;
 
-use crate::changes::Watched;
+use crate::changes::WatchKind;
 use crate::schema::{NODES, SERVICE_INDEXES, SERVICES, SERVICES_BY_NAME};
 use crate::writes::Writes;
 use crate::{Index, StateError, rows};
@@ -41,7 +41,7 @@ fn node_id(w: &Writes<'_>, key: &[u8]) -> Result<Option<String>, StateError> {
 }
 
 /// Records a change that concerns the service with this name: of an instance, of a check, or of a host with an instance.
-fn touch_service(w: &mut Writes<'_>, index: Index, what: Watched, name: &str) -> Result<(), StateError> {
+fn touch_service(w: &mut Writes<'_>, index: Index, what: WatchKind, name: &str) -> Result<(), StateError> {
     let key = rows::key(&[name]);
     w.put(SERVICE_INDEXES, &key, &[&index.get().to_le_bytes()])?;
     w.changes.rows.push((what, key.into()));
@@ -70,8 +70,8 @@ fn unlink_service(w: &mut Writes<'_>, index: Index, node: &str, service: &Servic
         let key = rows::key(&[service.name]);
         w.delete(SERVICE_INDEXES, &key)?;
         w.indexes.set(SERVICE_INDEXES, index.get());
-        w.changes.rows.push((Watched::Services, key.into()));
+        w.changes.rows.push((WatchKind::Services, key.into()));
         return Ok(());
     }
-    touch_service(w, index, Watched::Services, service.name)
+    touch_service(w, index, WatchKind::Services, service.name)
 }

@@ -2,11 +2,11 @@
 
 use super::remove::remove_node;
 use super::{node_id, service_names, touch_service};
-use crate::changes::Watched;
+use crate::changes::WatchKind;
 use crate::check::{Check, CheckStatus};
 use crate::codec::DecodeError;
 use crate::fields::fields;
-use crate::rows::{self, Pairs, Put, Row};
+use crate::rows::{self, Pairs, PutEffect, Row};
 use crate::schema::{CHECKS, NODES, NODES_BY_ID};
 use crate::writes::Writes;
 use crate::{Index, StateError};
@@ -30,12 +30,12 @@ fields!(Node<'a> { name, id, address, tagged_addresses, meta });
 
 /// Writes a host. The error text gives the reason for a refusal.
 pub(crate) fn put(w: &mut Writes<'_>, index: Index, node: &Node<'_>) -> Result<Result<(), String>, StateError> {
-    if let Err(why) = settle_identity(w, index, node)? {
+    if let Err(why) = reconcile_identity(w, index, node)? {
         return Ok(Err(why));
     }
     let key = rows::key(&[node.name]);
     let known_id = node_id(w, &key)?;
-    if rows::put(w, index, NODES, &key, node)? != Put::Same {
+    if rows::put(w, index, NODES, &key, node)? != PutEffect::Same {
         if let Some(id) = known_id.filter(|id| !id.eq_ignore_ascii_case(node.id)) {
             w.delete(NODES_BY_ID, &rows::key(&[&id]))?;
         }
@@ -43,10 +43,10 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, node: &Node<'_>) -> Result<R
             w.put(NODES_BY_ID, &rows::key(&[node.id]), &[&key])?;
         }
         w.indexes.set(NODES, index.get());
-        w.changes.rows.push((Watched::Nodes, key.into()));
+        w.changes.rows.push((WatchKind::Nodes, key.into()));
         // Answers about these services contain the address of the host.
         for name in service_names(w, node.name)? {
-            touch_service(w, index, Watched::Services, &name)?;
+            touch_service(w, index, WatchKind::Services, &name)?;
         }
     }
     Ok(Ok(()))
@@ -54,7 +54,7 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, node: &Node<'_>) -> Result<R
 
 /// Checks the name and the id of a host. If the host was renamed, the row with its old name is deleted. A host cannot take the name of
 /// another host that is alive.
-fn settle_identity(w: &mut Writes<'_>, index: Index, node: &Node<'_>) -> Result<Result<(), String>, StateError> {
+fn reconcile_identity(w: &mut Writes<'_>, index: Index, node: &Node<'_>) -> Result<Result<(), String>, StateError> {
     let known = rows::get::<Node<'_>>(&w.tables, &w.txn, NODES, &rows::key(&[node.name]))?;
     if node.id.is_empty() || known.as_ref().is_some_and(|known| known.value.id.eq_ignore_ascii_case(node.id)) {
         return Ok(Ok(()));

@@ -29,7 +29,7 @@ pub struct Instance<'v> {
 }
 
 /// The first fields of a [`Check`]: host, id and name, and the status.
-type FirstOfCheck<'v> = ((&'v str, &'v str, &'v str), CheckStatus);
+type CheckHead<'v> = ((&'v str, &'v str, &'v str), CheckStatus);
 
 impl View {
     /// Returns the host with this name.
@@ -167,7 +167,7 @@ impl View {
         let mut critical = Vec::new();
         for record in self.store.tables.at(CHECKS).under(&self.txn, &[])? {
             let (_, record) = record?;
-            let (_names, status) = rows::decode_first::<FirstOfCheck<'_>>(record).map_err(|e| CHECKS.damaged(e))?;
+            let (_names, status) = rows::decode_first::<CheckHead<'_>>(record).map_err(|e| CHECKS.damaged(e))?;
             if status == CheckStatus::Critical {
                 critical.push(rows::decode(record).map_err(|e| CHECKS.damaged(e))?);
             }

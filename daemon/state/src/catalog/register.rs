@@ -71,7 +71,7 @@ pub(crate) fn refusal(registration: &Registration<'_>) -> Option<String> {
 }
 
 /// Returns the reason why the catalog has no space for the new rows of a registration; `None`: it has space.
-pub(crate) fn no_room(w: &Writes<'_>, registration: &Registration<'_>) -> Result<Option<String>, StateError> {
+pub(crate) fn capacity_refusal(w: &Writes<'_>, registration: &Registration<'_>) -> Result<Option<String>, StateError> {
     let node = registration.node.name;
     let rows = std::iter::once((NODES, rows::key(&[node])))
         .chain(registration.service.iter().map(|service| (SERVICES, rows::key(&[node, service.id]))))
@@ -100,7 +100,7 @@ pub(super) fn register(
     if let Some(why) = refusal(registration) {
         return Ok(Outcome::Refused(why));
     }
-    if let Some(why) = no_room(w, registration)? {
+    if let Some(why) = capacity_refusal(w, registration)? {
         return Ok(Outcome::Refused(why));
     }
     let Registration { node, skip_node_update, service, checks, replace_checks } = registration;

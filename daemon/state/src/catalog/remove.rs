@@ -3,7 +3,7 @@
 use super::check::touch;
 use super::service::{check_ids, ids_under};
 use super::{Service, node_id, unlink_service};
-use crate::changes::Watched;
+use crate::changes::WatchKind;
 use crate::check::Check;
 use crate::rows;
 use crate::schema::{CHECKS, CHECKS_BY_SERVICE, NODES, NODES_BY_ID, SERVICES};
@@ -28,7 +28,7 @@ pub(crate) fn remove_node(w: &mut Writes<'_>, index: Index, node: &str) -> Resul
     }
     w.delete(NODES, &key)?;
     w.indexes.set(NODES, index.get());
-    w.changes.rows.push((Watched::Nodes, key.into()));
+    w.changes.rows.push((WatchKind::Nodes, key.into()));
     Ok(true)
 }
 

@@ -1,11 +1,11 @@
 //! Services: one row for each instance of a service.
 
 use super::{touch_service, unlink_service};
-use crate::changes::Watched;
+use crate::changes::WatchKind;
 use crate::check::{Check, Origin};
 use crate::codec::DecodeError;
 use crate::fields::fields;
-use crate::rows::{self, Pairs, Put};
+use crate::rows::{self, Pairs, PutEffect};
 use crate::schema::{CHECKS, CHECKS_BY_SERVICE, SERVICES, SERVICES_BY_NAME};
 use crate::table::TableId;
 use crate::writes::Writes;
@@ -64,12 +64,12 @@ fields!(Service<'a> {
 pub(crate) fn put(w: &mut Writes<'_>, index: Index, node: &str, service: &Service<'_>) -> Result<(), StateError> {
     let key = rows::key(&[node, service.id]);
     let old = w.tables.at(SERVICES).get(&w.txn, &key)?.map(<[u8]>::to_vec);
-    if rows::put(w, index, SERVICES, &key, service)? == Put::Same {
+    if rows::put(w, index, SERVICES, &key, service)? == PutEffect::Same {
         return Ok(());
     }
     w.indexes.set(SERVICES, index.get());
     w.put(SERVICES_BY_NAME, &rows::key(&[service.name, node, service.id]), &[])?;
-    touch_service(w, index, Watched::Services, service.name)?;
+    touch_service(w, index, WatchKind::Services, service.name)?;
     let Some(old) = old else { return Ok(()) };
     let old = rows::decode::<Service<'_>>(&old).map_err(|e| SERVICES.damaged(e))?.value;
     if !old.name.eq_ignore_ascii_case(service.name) {
@@ -89,12 +89,12 @@ fn rename_checks(w: &mut Writes<'_>, index: Index, node: &str, service: &Service
         let Some(record) = w.tables.at(CHECKS).get(&w.txn, &key)?.map(<[u8]>::to_vec) else { continue };
         let check = rows::decode::<Check<'_>>(&record).map_err(|e| CHECKS.damaged(e))?.value;
         let check = Check { service_name: service.name, service_tags: service.tags.clone(), ..check };
-        if rows::put(w, index, CHECKS, &key, &check)? != Put::Same {
+        if rows::put(w, index, CHECKS, &key, &check)? != PutEffect::Same {
             w.indexes.set(CHECKS, index.get());
             is_changed = true;
         }
     }
-    if is_changed { touch_service(w, index, Watched::Checks, service.name) } else { Ok(()) }
+    if is_changed { touch_service(w, index, WatchKind::Checks, service.name) } else { Ok(()) }
 }
 
 /// Returns the ids of the checks of one instance. An empty `service_id` stands for the host itself.

@@ -80,8 +80,8 @@ impl Proposal for CatalogWrite<'_> {
         }
     }
 
-    fn outcome(answer: Outcome) -> Result<bool, NotApplied> {
-        done_or_written(answer)
+    fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
+        done_or_written(reply)
     }
 }
 

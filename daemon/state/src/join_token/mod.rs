@@ -78,8 +78,8 @@ impl Proposal for CreateJoinToken<'_> {
         if self.role == JoinRole::Agent { VERSION_OF_AGENTS } else { Self::SINCE }
     }
 
-    fn outcome(answer: Outcome) -> Result<(), NotApplied> {
-        done(answer)
+    fn outcome(reply: Outcome) -> Result<(), NotApplied> {
+        done(reply)
     }
 }
 
@@ -160,8 +160,8 @@ impl Proposal for UseJoinToken<'_> {
     const LABELS: &'static [&'static str] = &["token_use"];
     const SINCE: u32 = VERSION_MIN;
 
-    fn outcome(answer: Outcome) -> Result<Self::Outcome, NotApplied> {
-        if let Outcome::JoinTokenUsed(used) = answer { Ok(used) } else { Err(answer.into()) }
+    fn outcome(reply: Outcome) -> Result<Self::Outcome, NotApplied> {
+        if let Outcome::JoinTokenUsed(used) = reply { Ok(used) } else { Err(reply.into()) }
     }
 }
 
@@ -221,7 +221,7 @@ fn create(w: &mut Writes<'_>, index: Index, token: &JoinToken) -> Result<Outcome
     }
     sweep(w, |old| token.created_ms >= old.expires_ms)?;
     if w.tables.at(JOIN_TOKENS).len(&w.txn)? >= JOIN_TOKENS_MAX {
-        sweep(w, |old| old.is_of_no_use(token.created_ms))?;
+        sweep(w, |old| old.is_unusable(token.created_ms))?;
     }
     if w.tables.at(JOIN_TOKENS).len(&w.txn)? >= JOIN_TOKENS_MAX {
         let why =

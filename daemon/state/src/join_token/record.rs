@@ -90,7 +90,7 @@ impl JoinToken {
     }
 
     /// Whether no new node can join with the token at this time or later.
-    pub fn is_of_no_use(&self, now_ms: u64) -> bool {
+    pub fn is_unusable(&self, now_ms: u64) -> bool {
         self.revoked.is_some() || now_ms >= self.expires_ms || self.is_used_up()
     }
 

@@ -41,8 +41,8 @@ impl Proposal for KvBatch<'_> {
     const LABELS: &'static [&'static str] = &["batch"];
     const SINCE: u32 = VERSION_MIN;
 
-    fn outcome(answer: Outcome) -> Result<KvBatchOutcome, NotApplied> {
-        match answer {
+    fn outcome(reply: Outcome) -> Result<KvBatchOutcome, NotApplied> {
+        match reply {
             Outcome::Batch { applied, results } => Ok(KvBatchOutcome { applied, results }),
             other => Err(other.into()),
         }

@@ -12,7 +12,7 @@ use heed::RoTxn;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The head of an entry, and its value.
-type Found<'t> = (Head, &'t [u8]);
+type HeadAndValue<'t> = (Head, &'t [u8]);
 
 /// The state after the previous operations of the transaction.
 pub(crate) struct DryRun<'t> {
@@ -22,7 +22,7 @@ pub(crate) struct DryRun<'t> {
     /// The keys that a condition depends on. Effects on other keys are not recorded.
     relevant: BTreeSet<&'t [u8]>,
     /// The keys of `relevant` that an operation has written, or deleted (`None`).
-    changed: BTreeMap<&'t [u8], Option<Found<'t>>>,
+    changed: BTreeMap<&'t [u8], Option<HeadAndValue<'t>>>,
 }
 
 impl<'t> DryRun<'t> {
@@ -42,7 +42,7 @@ impl<'t> DryRun<'t> {
     }
 
     /// Returns the entry that the next operation would find under a relevant key.
-    pub(crate) fn find(&self, key: &[u8]) -> Result<Option<Found<'t>>, StateError> {
+    pub(crate) fn find(&self, key: &[u8]) -> Result<Option<HeadAndValue<'t>>, StateError> {
         match self.changed.get(key) {
             Some(changed) => Ok(*changed),
             None => get(&self.tables, self.txn, key),

@@ -32,7 +32,7 @@ impl ListLimit {
 }
 
 /// The entries under a prefix.
-pub struct Listed<'v> {
+pub struct EntryList<'v> {
     /// The entries in key order.
     pub entries: Vec<Entry<'v>>,
     /// The index of this list. It never decreases, even after a deletion.
@@ -53,7 +53,7 @@ const REPEATS_READ_MAX: usize = 16;
 
 impl View {
     /// Returns the entries under a prefix; `None`: they exceed the limit.
-    pub fn kv_list(&self, prefix: &[u8], mut limit: ListLimit) -> Result<Option<Listed<'_>>, StateError> {
+    pub fn kv_list(&self, prefix: &[u8], mut limit: ListLimit) -> Result<Option<EntryList<'_>>, StateError> {
         let mut entries = Vec::new();
         let mut newest = None;
         for entry in under(&self.store.tables, &self.txn, prefix)? {
@@ -64,7 +64,7 @@ impl View {
             newest = newest.max(Some(entry.modify_index.get()));
             entries.push(entry);
         }
-        Ok(self.index_beside(prefix, newest, limit)?.map(|index| Listed { entries, index }))
+        Ok(self.index_with_tombstones(prefix, newest, limit)?.map(|index| EntryList { entries, index }))
     }
 
     /// Returns the keys under a prefix. Each key is cut after the first `separator` that follows the prefix (empty: not cut). `None`:
@@ -102,11 +102,11 @@ impl View {
                 }
             }
         }
-        Ok(self.index_beside(prefix, newest, limit)?.map(|index| Keys { keys, index }))
+        Ok(self.index_with_tombstones(prefix, newest, limit)?.map(|index| Keys { keys, index }))
     }
 
     /// Returns the index of a list whose newest entry is already known.
-    fn index_beside(
+    fn index_with_tombstones(
         &self,
         prefix: &[u8],
         mut newest: Option<u64>,
@@ -148,7 +148,7 @@ impl View {
         let first = if prefix.is_empty() { Bound::Unbounded } else { Bound::Included(prefix.to_vec()) };
         let mut from = match after {
             None => Some(first),
-            Some(key) => behind(key, prefix.len(), separator),
+            Some(key) => next_distinct_bound(key, prefix.len(), separator),
         };
         let mut last: Option<&[u8]> = None;
         while let Some(start) = from.take() {
@@ -165,7 +165,7 @@ impl View {
                 }
                 repeats += 1;
                 if repeats == REPEATS_READ_MAX {
-                    from = behind(key, prefix.len(), separator);
+                    from = next_distinct_bound(key, prefix.len(), separator);
                     break;
                 }
             }
@@ -255,7 +255,7 @@ fn separator_end(key: &[u8], from: usize, separator: &[u8]) -> Option<usize> {
 }
 
 /// Returns the position of the first key that is not cut to `key`; `None`: there is none.
-fn behind(key: &[u8], from: usize, separator: &[u8]) -> Option<Bound<Vec<u8>>> {
+fn next_distinct_bound(key: &[u8], from: usize, separator: &[u8]) -> Option<Bound<Vec<u8>>> {
     match separator_end(key, from, separator) {
         Some(_) => after_prefix(key).map(Bound::Included),
         None => Some(Bound::Excluded(key.to_vec())),

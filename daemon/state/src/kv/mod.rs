@@ -10,8 +10,8 @@ pub(crate) mod tombstone;
 mod write;
 
 pub use batch::{KvBatch, KvBatchOutcome};
-pub use history::{ChangeKind, ForgetHistory, KeyChange, OldValue, UNKEPT_MAX, Written};
-pub use list::{Keys, ListIndex, ListLimit, Listed};
+pub use history::{ChangeKind, EXCLUSIONS_MAX, ForgetHistory, KeyChange, OldValue, WriteInfo};
+pub use list::{EntryList, Keys, ListIndex, ListLimit};
 pub use record::Entry;
 pub use sweep::{Part, STEP_KEYS_MAX};
 pub use write::KvWrite;

@@ -50,7 +50,7 @@ impl Head {
 
     /// Decodes a record, and returns its head and its value.
     pub(crate) fn decode(record: &[u8]) -> Result<(Head, &[u8]), DecodeError> {
-        let Parts { head, value, .. } = Parts::decode(record)?;
+        let RecordParts { head, value, .. } = RecordParts::decode(record)?;
         Ok((head, value))
     }
 
@@ -73,7 +73,7 @@ impl Head {
 
 /// A decoded record.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Parts<'t> {
+pub(crate) struct RecordParts<'t> {
     /// The whole record.
     pub(crate) record: &'t [u8],
     pub(crate) head: Head,
@@ -82,8 +82,8 @@ pub(crate) struct Parts<'t> {
     pub(crate) value: &'t [u8],
 }
 
-impl<'t> Parts<'t> {
-    pub(crate) fn decode(record: &'t [u8]) -> Result<Parts<'t>, DecodeError> {
+impl<'t> RecordParts<'t> {
+    pub(crate) fn decode(record: &'t [u8]) -> Result<RecordParts<'t>, DecodeError> {
         let mut from = Reader::new(record);
         let version = from.u8("kv record version")?;
         if ![RECORD_VERSION, STAMPED_VERSION].contains(&version) {
@@ -102,7 +102,7 @@ impl<'t> Parts<'t> {
         }
         let value = from.rest();
         let stamp = &stamp_and_value[..stamp_and_value.len() - value.len()];
-        Ok(Parts { record, head, stamp, value })
+        Ok(RecordParts { record, head, stamp, value })
     }
 }
 
@@ -150,7 +150,7 @@ pub(crate) fn under<'t, 'p>(
 }
 
 /// Returns the index of the newest write or deletion of any key.
-pub(crate) fn of_all_keys(indexes: &TableIndexes) -> u64 {
+pub(crate) fn newest_kv_index(indexes: &TableIndexes) -> u64 {
     indexes.of(KV).max(indexes.of(TOMBSTONES)).max(indexes.floor)
 }
 
@@ -164,7 +164,7 @@ pub(crate) fn list_index(
 ) -> Result<Index, StateError> {
     let indexes = TableIndexes::load(tables, txn)?;
     let newest = newest.filter(|_| !prefix.is_empty());
-    Ok(Index::new(newest.map_or_else(|| of_all_keys(&indexes), |n| n.max(indexes.floor)).max(1)))
+    Ok(Index::new(newest.map_or_else(|| newest_kv_index(&indexes), |n| n.max(indexes.floor)).max(1)))
 }
 
 /// Returns the reason why a key is invalid; `None`: it is valid. The HTTP API checks this first, but log entries are permanent, so the
@@ -190,7 +190,7 @@ impl View {
             let entry = entry(key, record)?;
             return Ok((Some(entry), entry.modify_index));
         }
-        let table = of_all_keys(&TableIndexes::load(&self.store.tables, &self.txn)?);
+        let table = newest_kv_index(&TableIndexes::load(&self.store.tables, &self.txn)?);
         Ok((None, Index::new(table.max(1))))
     }
 
@@ -215,7 +215,7 @@ mod tests {
             for stamp in [&b""[..], b"\x02st"] {
                 let record = [head.encode(stamp).bytes(), stamp, b"value"].concat();
                 assert_eq!(Head::decode(&record), Ok((head, &b"value"[..])));
-                assert_eq!(Parts::decode(&record).unwrap().stamp, stamp);
+                assert_eq!(RecordParts::decode(&record).unwrap().stamp, stamp);
             }
         }
     }

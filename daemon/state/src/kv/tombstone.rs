@@ -14,7 +14,7 @@ use heed::RoTxn;
 const TOMBSTONES_MAX: u64 = 100_000;
 
 /// The number of tombstones that are collected at a time for removal, which limits the memory for a large tree.
-const DROPPED_AT_ONCE: usize = 1_000;
+const REMOVAL_CHUNK: usize = 1_000;
 
 /// Returns the deletions under `prefix` after a key, each with the deleted key or prefix and the index.
 pub(crate) fn under<'t, 'p>(
@@ -29,7 +29,7 @@ pub(crate) fn under<'t, 'p>(
 
 /// Writes a tombstone for `key`, or for everything that starts with it. There is no earlier tombstone for it, because the key existed
 /// until now, or [`drop_under`] was called before.
-pub(crate) fn bury(w: &mut Writes<'_>, index: Index, key: &[u8]) -> Result<(), StateError> {
+pub(crate) fn insert(w: &mut Writes<'_>, index: Index, key: &[u8]) -> Result<(), StateError> {
     w.indexes.set(TOMBSTONES, index.get());
     let order = order_key(index.get(), key);
     w.put(TOMBSTONES, key, &[&index.get().to_be_bytes()])?;
@@ -56,7 +56,7 @@ pub(crate) fn drop_for(w: &mut Writes<'_>, key: &[u8]) -> Result<(), StateError>
 /// Removes every tombstone under a tree that is deleted as a whole. Otherwise the newest tombstone in a list could be an older one.
 pub(crate) fn drop_under(w: &mut Writes<'_>, prefix: &[u8]) -> Result<(), StateError> {
     while w.tombstone_count > 0 {
-        let next = w.tables.at(TOMBSTONES).under(&w.txn, prefix)?.take(DROPPED_AT_ONCE);
+        let next = w.tables.at(TOMBSTONES).under(&w.txn, prefix)?.take(REMOVAL_CHUNK);
         let keys = next.map(|record| record.map(|(key, _)| key.to_vec())).collect::<Result<Vec<_>, _>>()?;
         if keys.is_empty() {
             break;

@@ -1,7 +1,7 @@
 //! The write of a key: five kinds, alone or as part of a transaction or a batch.
 
 use super::history::{self, ChangeKind};
-use super::record::{Head, Parts, refusal};
+use super::record::{Head, RecordParts, refusal};
 use super::tombstone;
 use crate::checksum::Checksum;
 use crate::fields::variants;
@@ -82,8 +82,8 @@ impl Proposal for KvWrite<'_> {
         }
     }
 
-    fn outcome(answer: Outcome) -> Result<bool, NotApplied> {
-        written(answer)
+    fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
+        written(reply)
     }
 }
 
@@ -151,8 +151,8 @@ pub(crate) fn head_after(old: Option<Head>, set: &Set<'_>, index: Index) -> Head
     }
 }
 
-fn parts<'w>(w: &'w Writes<'_>, key: &[u8]) -> Result<Option<Parts<'w>>, StateError> {
-    w.tables.at(KV).get(&w.txn, key)?.map(Parts::decode).transpose().map_err(|e| KV.damaged(e))
+fn parts<'w>(w: &'w Writes<'_>, key: &[u8]) -> Result<Option<RecordParts<'w>>, StateError> {
+    w.tables.at(KV).get(&w.txn, key)?.map(RecordParts::decode).transpose().map_err(|e| KV.damaged(e))
 }
 
 /// Writes an entry for a command that also changes its lock. A value that stays the same keeps its position in the history.
@@ -164,14 +164,14 @@ pub(crate) fn put(w: &mut Writes<'_>, index: Index, key: &[u8], head: &Head, val
     }
     let change = history::change(w, index, old.as_ref())?;
     w.put(KV, key, &[head.encode(&change.stamp).bytes(), &change.stamp, value])?;
-    history::keep(w, index, key, change.ended, ChangeKind::Changed)
+    history::record_change(w, index, key, change.previous, ChangeKind::Changed)
 }
 
 /// Writes an entry with one lookup and one put.
 fn set(w: &mut Writes<'_>, index: Index, set: Set<'_>, expected: Option<u64>) -> Result<Effect, StateError> {
     let Set { key, value, flags } = set;
     let record = w.tables.at(KV).get(&w.txn, key)?;
-    let old = record.map(Parts::decode).transpose().map_err(|e| KV.damaged(e))?;
+    let old = record.map(RecordParts::decode).transpose().map_err(|e| KV.damaged(e))?;
     // The expected index 0 means that the key must be absent.
     if expected.is_some_and(|e| e != old.map_or(0, |old| old.head.modify_index)) {
         return Ok(Effect::Stale);
@@ -184,7 +184,7 @@ fn set(w: &mut Writes<'_>, index: Index, set: Set<'_>, expected: Option<u64>) ->
     let change = history::change(w, index, old.as_ref())?;
     let replaced = record.map(|record| Checksum::of(KV.number, key, record)).unwrap_or_default();
     w.replace(KV, key, replaced, &[head.encode(&change.stamp).bytes(), &change.stamp, value])?;
-    history::keep(w, index, key, change.ended, ChangeKind::Changed)?;
+    history::record_change(w, index, key, change.previous, ChangeKind::Changed)?;
     w.indexes.set(KV, index.get());
     w.changes.keys.push(key.into());
     if is_new {
@@ -203,12 +203,12 @@ fn delete(w: &mut Writes<'_>, index: Index, key: &[u8], expected: Option<u64>) -
     }
     let ended = history::deletion(w, &old)?;
     w.delete(KV, key)?;
-    history::keep(w, index, key, ended, ChangeKind::Deleted)?;
+    history::record_change(w, index, key, ended, ChangeKind::Deleted)?;
     if let Some(session) = head.session {
         w.delete(KEYS_BY_SESSION, &[&session, key].concat())?;
     }
     w.changes.keys.push(key.into());
-    tombstone::bury(w, index, key)?;
+    tombstone::insert(w, index, key)?;
     Ok(Effect::Gone)
 }
 
@@ -239,7 +239,7 @@ fn delete_tree(w: &mut Writes<'_>, index: Index, prefix: &[u8]) -> Result<Effect
         // Every list is now empty and has the index of the table.
         w.indexes.set(TOMBSTONES, index.get());
     } else {
-        tombstone::bury(w, index, prefix)?;
+        tombstone::insert(w, index, prefix)?;
     }
     Ok(Effect::Gone)
 }

@@ -61,7 +61,7 @@ mod kind {
     pub(super) const TOKEN_USED: u8 = 8;
     pub(super) const TOKEN_REFUSED: u8 = 9;
     pub(super) const GROUP: u8 = 20;
-    pub(super) const TXN_OF_ALL: u8 = 21;
+    pub(super) const TXN_EXTENDED: u8 = 21;
     pub(super) const OUTDATED: u8 = 22;
 }
 
@@ -111,7 +111,7 @@ impl Outcome {
             kind::NONE => Outcome::None,
             kind::WRITTEN => Outcome::Written(from.bool("written")?),
             kind::TXN => Outcome::Txn(Ok(from.list("results", |from| TxnEntry::get(from, "key").map(TxnResult::Key))?)),
-            kind::TXN_OF_ALL => Outcome::Txn(Ok(Vec::get(from, "results")?)),
+            kind::TXN_EXTENDED => Outcome::Txn(Ok(Vec::get(from, "results")?)),
             kind::TXN_FAILED => Outcome::Txn(Err(Vec::get(from, "failures")?)),
             kind::BATCH => Outcome::Batch { applied: from.bool("applied")?, results: Vec::get(from, "results")? },
             kind::OUTDATED => Outcome::Outdated,
@@ -131,16 +131,16 @@ fn put(kind: u8, fields: &impl Encode, to: &mut Writer) {
 }
 
 /// Returns the result if it is an unlocked key.
-fn plain(result: &TxnResult) -> Option<&TxnEntry> {
+fn unlocked_entry(result: &TxnResult) -> Option<&TxnEntry> {
     if let TxnResult::Key(entry @ TxnEntry { session: None, .. }) = result { Some(entry) } else { None }
 }
 
 /// Writes the results of a transaction. If they are only unlocked keys, it uses the format that every version can read.
 fn put_results(results: &Vec<TxnResult>, to: &mut Writer) {
-    if results.iter().any(|result| plain(result).is_none()) {
-        return put(kind::TXN_OF_ALL, results, to);
+    if results.iter().any(|result| unlocked_entry(result).is_none()) {
+        return put(kind::TXN_EXTENDED, results, to);
     }
     to.u8(kind::TXN);
     to.usize(results.len());
-    results.iter().filter_map(plain).for_each(|entry| entry.put(to));
+    results.iter().filter_map(unlocked_entry).for_each(|entry| entry.put(to));
 }

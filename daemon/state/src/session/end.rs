@@ -18,7 +18,7 @@ pub(crate) fn end(w: &mut Writes<'_>, index: Index, id: [u8; 16], why: SessionEn
     let Some(record) = w.tables.at(SESSIONS).get(&w.txn, &id)?.map(<[u8]>::to_vec) else { return Ok(false) };
     let session = rows::decode::<Session<'_>>(&record).map_err(|e| SESSIONS.damaged(e))?.value;
     let delay_ms = (session.lock_delay_ns / 1_000_000).min(LOCK_DELAY_MS_MAX);
-    for key in held(w, id)? {
+    for key in held_keys(w, id)? {
         let Some((head, value)) = kv::get(&w.tables, &w.txn, &key)? else { continue };
         if head.session != Some(id) {
             continue;
@@ -57,7 +57,7 @@ pub(crate) fn end_those_with_check(
     node: &str,
     check: &str,
 ) -> Result<(), StateError> {
-    for id in linked(&w.tables, &w.txn, SESSIONS_BY_CHECK, &rows::prefix(&[node, check]))? {
+    for id in linked_sessions(&w.tables, &w.txn, SESSIONS_BY_CHECK, &rows::prefix(&[node, check]))? {
         end(w, index, id, SessionEnd::Check)?;
     }
     Ok(())
@@ -65,14 +65,14 @@ pub(crate) fn end_those_with_check(
 
 /// Ends every session of a host.
 pub(crate) fn end_those_of_node(w: &mut Writes<'_>, index: Index, node: &str) -> Result<(), StateError> {
-    for id in linked(&w.tables, &w.txn, SESSIONS_BY_NODE, &rows::prefix(&[node]))? {
+    for id in linked_sessions(&w.tables, &w.txn, SESSIONS_BY_NODE, &rows::prefix(&[node]))? {
         end(w, index, id, SessionEnd::Node)?;
     }
     Ok(())
 }
 
 /// Returns the ids of the sessions that are linked under a prefix.
-pub(super) fn linked(
+pub(super) fn linked_sessions(
     tables: &Tables,
     txn: &RoTxn<'_>,
     table: TableId,
@@ -87,7 +87,7 @@ pub(super) fn linked(
 }
 
 /// Returns the keys that a session has locked. Some of them may be unlocked now.
-fn held(w: &Writes<'_>, id: [u8; 16]) -> Result<Vec<Vec<u8>>, StateError> {
+fn held_keys(w: &Writes<'_>, id: [u8; 16]) -> Result<Vec<Vec<u8>>, StateError> {
     let records = w.tables.at(KEYS_BY_SESSION).under(&w.txn, &id)?;
     records.map(|record| record.map(|(key, _)| key[id.len()..].to_vec())).collect()
 }

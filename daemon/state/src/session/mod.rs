@@ -9,7 +9,7 @@ mod record;
 pub(crate) use end::{end, end_those_of_node, end_those_with_check};
 pub use record::{Behavior, Session};
 
-use crate::changes::{SessionChange, SessionEnd, Watched};
+use crate::changes::{SessionChange, SessionEnd, WatchKind};
 use crate::check::{Check, CheckStatus};
 use crate::codec::Writer;
 use crate::fields::{Encode, variants};
@@ -60,8 +60,8 @@ impl Proposal for SessionWrite<'_> {
         }
     }
 
-    fn outcome(answer: Outcome) -> Result<bool, NotApplied> {
-        done_or_written(answer)
+    fn outcome(reply: Outcome) -> Result<bool, NotApplied> {
+        done_or_written(reply)
     }
 }
 
@@ -101,8 +101,8 @@ impl Proposal for ExpireSessions<'_> {
     const LABELS: &'static [&'static str] = &["session_end"];
     const SINCE: u32 = VERSION_OF_SESSIONS;
 
-    fn outcome(answer: Outcome) -> Result<(), NotApplied> {
-        let Outcome::Group(each) = answer else { return Err(answer.into()) };
+    fn outcome(reply: Outcome) -> Result<(), NotApplied> {
+        let Outcome::Group(each) = reply else { return Err(reply.into()) };
         each.into_iter().try_for_each(|outcome| written(outcome).map(drop))
     }
 }
@@ -144,7 +144,7 @@ fn create(w: &mut Writes<'_>, index: Index, session: &Session<'_>) -> Result<Out
 
 fn touch(w: &mut Writes<'_>, index: Index, id: [u8; 16]) {
     w.indexes.set(SESSIONS, index.get());
-    w.changes.rows.push((Watched::Sessions, id.into()));
+    w.changes.rows.push((WatchKind::Sessions, id.into()));
 }
 
 /// Returns the key for a session in a table that links sessions to the objects that they depend on.
@@ -192,7 +192,7 @@ impl View {
     /// Returns the sessions of a host, ordered by id.
     pub fn sessions_of_node(&self, node: &str) -> Result<Vec<Row<Session<'_>>>, StateError> {
         let mut sessions = Vec::new();
-        for id in end::linked(&self.store.tables, &self.txn, SESSIONS_BY_NODE, &rows::prefix(&[node]))? {
+        for id in end::linked_sessions(&self.store.tables, &self.txn, SESSIONS_BY_NODE, &rows::prefix(&[node]))? {
             sessions.extend(self.session(id)?);
         }
         Ok(sessions)

@@ -30,22 +30,22 @@ use results::{Results, entry_bytes};
 pub const TXN_RESULT_BYTES_MAX: usize = 8 << 20;
 
 /// The results of a transaction, or every failed operation.
-pub type TxnAnswer = Result<Vec<TxnResult>, Vec<TxnFailure>>;
+pub type TxnOutcome = Result<Vec<TxnResult>, Vec<TxnFailure>>;
 
 /// A transaction: all operations or none.
 impl Proposal for Vec<TxnOp<'_>> {
-    type Outcome = TxnAnswer;
+    type Outcome = TxnOutcome;
     const NUMBER: Option<u8> = Some(2);
     const LABELS: &'static [&'static str] = &["txn"];
     const SINCE: u32 = VERSION_MIN;
     const GROUPABLE: bool = true;
 
     fn since(&self) -> u32 {
-        if self.iter().any(TxnOp::is_beyond_keys) { VERSION_OF_SESSIONS } else { VERSION_MIN }
+        if self.iter().any(TxnOp::is_non_kv) { VERSION_OF_SESSIONS } else { VERSION_MIN }
     }
 
-    fn outcome(answer: Outcome) -> Result<TxnAnswer, NotApplied> {
-        if let Outcome::Txn(result) = answer { Ok(result) } else { Err(answer.into()) }
+    fn outcome(reply: Outcome) -> Result<TxnOutcome, NotApplied> {
+        if let Outcome::Txn(result) = reply { Ok(result) } else { Err(reply.into()) }
     }
 }
 
@@ -59,7 +59,7 @@ impl<'a> LogCommand<'a> for Vec<TxnOp<'a>> {
         if let Some(why) = self.iter().find_map(TxnOp::refusal) {
             return Ok(Outcome::Refused(why));
         }
-        if self.iter().any(TxnOp::is_beyond_keys) {
+        if self.iter().any(TxnOp::is_non_kv) {
             return steps::apply(w, index, self);
         }
         let failures = failures(&w.tables, &w.txn, index, self)?;
@@ -79,7 +79,7 @@ impl<'a> LogCommand<'a> for Vec<TxnOp<'a>> {
                 results.read(&w.tables, &w.txn, op)?;
             }
         }
-        Ok(returned(w, bytes_max, results))
+        Ok(bounded_outcome(w, bytes_max, results))
     }
 
     fn changed_rows(&self) -> Option<ChangedRows<'a>> {
@@ -104,7 +104,7 @@ impl<'a> LogCommand<'a> for Vec<TxnOp<'a>> {
 }
 
 /// Returns the results, or a refusal if they are too large for the caller.
-fn returned(w: &mut Writes<'_>, bytes_max: usize, results: Results) -> Outcome {
+fn bounded_outcome(w: &mut Writes<'_>, bytes_max: usize, results: Results) -> Outcome {
     let left = bytes_max - (bytes_max.min(TXN_RESULT_BYTES_MAX) - results.bytes_left);
     w.result_bytes_max = Some(left);
     match results.finish() {
@@ -178,14 +178,14 @@ fn failure<'t>(run: &mut DryRun<'t>, op: &TxnOp<'t>) -> Result<Option<String>, S
             }
             None => Some(format!("failed to check session, key {} doesn't exist", quoted(key))),
         },
-        TxnOp::Catalog(ref op) => steps::absence(run.tables(), op)?,
+        TxnOp::Catalog(ref op) => steps::not_found_reason(run.tables(), op)?,
         TxnOp::Lock(_) => unreachable!("it is a step of its own"),
     })
 }
 
 impl View {
     /// Executes a transaction that only reads; `None`: its results are larger than `bytes_max`. A write in `ops` counts as a failure.
-    pub fn txn(&self, ops: &[TxnOp<'_>], bytes_max: usize) -> Result<Option<TxnAnswer>, StateError> {
+    pub fn txn(&self, ops: &[TxnOp<'_>], bytes_max: usize) -> Result<Option<TxnOutcome>, StateError> {
         let failures = self.txn_failures(ops)?;
         if !failures.is_empty() {
             return Ok(Some(Err(failures)));

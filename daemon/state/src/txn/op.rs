@@ -35,7 +35,7 @@ pub enum TxnOp<'a> {
 
 impl TxnOp<'_> {
     /// Whether the operation concerns more than keys and values: it may end sessions, or depends on one.
-    pub fn is_beyond_keys(&self) -> bool {
+    pub fn is_non_kv(&self) -> bool {
         match self {
             TxnOp::Lock(_) | TxnOp::CheckSession { .. } | TxnOp::Catalog(_) => true,
             TxnOp::Write(_)

@@ -82,7 +82,7 @@ impl Results {
                 }
             }
             TxnOp::Catalog(CatalogOp { verb: CatalogVerb::Get, ref row }) => {
-                let (table, key) = place(row);
+                let (table, key) = table_and_key(row);
                 if let Some(record) = tables.at(table).get(txn, &key)? {
                     self.add_row(row, record);
                 }
@@ -102,7 +102,7 @@ pub(super) fn entry_bytes(key: &[u8], value: Option<&[u8]>) -> usize {
 }
 
 /// Returns the table and the key of a row of the catalog.
-pub(super) fn place(row: &CatalogRow<'_>) -> (TableId, Vec<u8>) {
+pub(super) fn table_and_key(row: &CatalogRow<'_>) -> (TableId, Vec<u8>) {
     match row {
         CatalogRow::Node(node) => (NODES, rows::key(&[node.name])),
         CatalogRow::Service { node, service } => (SERVICES, rows::key(&[node, service.id])),

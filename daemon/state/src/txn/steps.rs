@@ -1,11 +1,13 @@
 //! Transactions with locks, hosts, services or checks. The operations are applied one by one, and all are undone if one fails.
 
-use super::results::{Results, place};
-use super::{TXN_RESULT_BYTES_MAX, apply_write, failure, quoted, returned};
-use crate::catalog::{no_room, put_check, put_node, put_service, refusal, remove_check, remove_node, remove_service};
+use super::results::{Results, table_and_key};
+use super::{TXN_RESULT_BYTES_MAX, apply_write, bounded_outcome, failure, quoted};
+use crate::catalog::{
+    capacity_refusal, put_check, put_node, put_service, refusal, remove_check, remove_node, remove_service,
+};
 use crate::codec::{DecodeError, Reader};
 use crate::kv::{DryRun, STEP_KEYS_MAX};
-use crate::lock::{self, NoLock, SessionId};
+use crate::lock::{self, LockRefusal, SessionId};
 use crate::rows;
 use crate::schema::{KV, NODES, Tables};
 use crate::undo::UNDO_BYTES_MAX;
@@ -37,8 +39,8 @@ pub(super) fn apply(w: &mut Writes<'_>, index: Index, ops: &[TxnOp<'_>]) -> Resu
         w.undo_all()?;
         return Ok(Outcome::Txn(Err(failures)));
     }
-    w.keep_all();
-    Ok(bytes_max.map_or(Outcome::None, |bytes_max| returned(w, bytes_max, results)))
+    w.end_undoable();
+    Ok(bytes_max.map_or(Outcome::None, |bytes_max| bounded_outcome(w, bytes_max, results)))
 }
 
 /// Applies one operation. The error gives the reason for a failure.
@@ -49,7 +51,7 @@ fn step(
     results: &mut Results,
 ) -> Result<Result<(), String>, StateError> {
     match op {
-        TxnOp::Lock(lock) => return take_or_give(w, index, lock, results),
+        TxnOp::Lock(lock) => return apply_lock(w, index, lock, results),
         TxnOp::Catalog(catalog) if catalog.verb != CatalogVerb::Get => return change(w, index, catalog, results),
         TxnOp::Write(KvWrite::DeleteTree { prefix })
             if w.tables.at(KV).under(&w.txn, prefix)?.nth(STEP_KEYS_MAX).is_some() =>
@@ -72,7 +74,7 @@ fn step(
     Ok(Ok(()))
 }
 
-fn take_or_give(
+fn apply_lock(
     w: &mut Writes<'_>,
     index: Index,
     lock: &LockWrite<'_>,
@@ -84,17 +86,17 @@ fn take_or_give(
             results.add(lock.key, &head, None);
             Ok(())
         }
-        Err(NoLock::InvalidSession) => Err(format!("invalid session \"{}\"", SessionId(lock.session))),
-        Err(NoLock::Held) => Err(format!("failed to lock key {key}, lock is already held")),
-        Err(NoLock::Delayed) => Err(format!("failed to lock key {key} due to lock delay")),
-        Err(NoLock::NotHeld) => {
+        Err(LockRefusal::InvalidSession) => Err(format!("invalid session \"{}\"", SessionId(lock.session))),
+        Err(LockRefusal::Held) => Err(format!("failed to lock key {key}, lock is already held")),
+        Err(LockRefusal::Delayed) => Err(format!("failed to lock key {key} due to lock delay")),
+        Err(LockRefusal::NotHeld) => {
             Err(format!("failed to unlock key {key}, lock isn't held, or is held by another session"))
         }
     })
 }
 
 /// Returns the name of a row for the text of a failure.
-fn named(row: &CatalogRow<'_>) -> String {
+fn describe_row(row: &CatalogRow<'_>) -> String {
     let quoted = |name: &str| quoted(name.as_bytes());
     match row {
         CatalogRow::Node(node) => format!("node {}", quoted(node.name)),
@@ -104,10 +106,13 @@ fn named(row: &CatalogRow<'_>) -> String {
 }
 
 /// Returns the reason why a row cannot be read; `None`: it can.
-pub(super) fn absence((tables, txn): (&Tables, &RoTxn<'_>), op: &CatalogOp<'_>) -> Result<Option<String>, StateError> {
-    let (table, key) = place(&op.row);
+pub(super) fn not_found_reason(
+    (tables, txn): (&Tables, &RoTxn<'_>),
+    op: &CatalogOp<'_>,
+) -> Result<Option<String>, StateError> {
+    let (table, key) = table_and_key(&op.row);
     let is_there = tables.at(table).get(txn, &key)?.is_some();
-    Ok((!is_there).then(|| format!("{} doesn't exist", named(&op.row))))
+    Ok((!is_there).then(|| format!("{} doesn't exist", describe_row(&op.row))))
 }
 
 fn change(
@@ -122,17 +127,17 @@ fn change(
     {
         return Ok(Err("Must provide service name with ID".to_owned()));
     }
-    let (table, key) = place(row);
+    let (table, key) = table_and_key(row);
     let current = match w.tables.at(table).get(&w.txn, &key)? {
         Some(record) => modify_index(record).map_err(|e| table.damaged(e))?,
         None => 0,
     };
     match verb {
         CatalogVerb::Cas(expected) if current != *expected => {
-            return Ok(Err(format!("failed to set {}, index is stale", named(row))));
+            return Ok(Err(format!("failed to set {}, index is stale", describe_row(row))));
         }
         CatalogVerb::DeleteCas(expected) if current != *expected || current == 0 => {
-            return Ok(Err(format!("failed to delete {}, index is stale", named(row))));
+            return Ok(Err(format!("failed to delete {}, index is stale", describe_row(row))));
         }
         CatalogVerb::Delete | CatalogVerb::DeleteCas(_) => {
             match row {
@@ -174,7 +179,7 @@ fn set(w: &mut Writes<'_>, index: Index, row: &CatalogRow<'_>) -> Result<Result<
     {
         return Ok(Err("Missing node registration".to_owned()));
     }
-    if let Some(why) = no_room(w, &registration)? {
+    if let Some(why) = capacity_refusal(w, &registration)? {
         return Ok(Err(why));
     }
     match row {

@@ -1,7 +1,7 @@
 //! A store in a temporary directory.
 
 use heed::{EnvFlags, EnvOpenOptions};
-use konsul_state::{Changes, Command, Index, ListLimit, Listed, Outcome, Store, View};
+use konsul_state::{Changes, Command, EntryList, Index, ListLimit, Outcome, Store, View};
 
 pub(crate) struct TestStore {
     pub(crate) store: Store,
@@ -32,7 +32,7 @@ impl TestStore {
 
 /// Returns every entry under a prefix.
 #[allow(dead_code, reason = "not every test lists")]
-pub(crate) fn list<'v>(view: &'v View, prefix: &[u8]) -> Listed<'v> {
+pub(crate) fn list<'v>(view: &'v View, prefix: &[u8]) -> EntryList<'v> {
     view.kv_list(prefix, ListLimit::NONE).unwrap().unwrap()
 }
 

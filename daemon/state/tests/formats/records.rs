@@ -6,17 +6,17 @@ use super::{
 };
 use crate::common::{TestStore, encoded, list};
 use konsul_state::{
-    AclMode, AclWrite, AdmitMember, AuditEvent, Author, By, CatalogWrite, Check, Command, Event, FormCluster, Index,
-    JoinRole, Keep, KvWrite, Loader, LockWrite, Outcome, PreparedQueryWrite, Record, Registration, Restore,
-    RetireMember, Session, SessionWrite, StagedEntry, Times, VERSION_OF_AGENTS, VERSION_OF_SESSIONS, WriteRecord,
-    stamp,
+    AclMode, AclWrite, AdmitMember, Attribution, AuditEvent, Author, CatalogWrite, Check, Command, Event, FormCluster,
+    Index, JoinRole, KeepHistory, KvWrite, Loader, LockWrite, Outcome, PreparedQueryWrite, Record, Registration,
+    Restore, RetireMember, Session, SessionWrite, StagedEntry, Times, VERSION_OF_AGENTS, VERSION_OF_SESSIONS,
+    WriteRecord, stamp,
 };
 
 /// Returns a store with a record of every table and kind.
 fn full_store() -> TestStore {
     let node = TestStore::new();
     node.apply(2, &Command::Form(FormCluster { cluster_id: ID, version: 1 }));
-    node.apply(3, &Command::Admit(AdmitMember { wished: 1, name: "node-1" }));
+    node.apply(3, &Command::Admit(AdmitMember { requested_id: 1, name: "node-1" }));
     node.apply(4, &Command::Kv(KvWrite::Set { key: b"a/b", value: b"value", flags: 7 }));
     node.apply(5, &Command::Kv(KvWrite::Set { key: b"a/gone", value: b"", flags: 0 }));
     node.apply(6, &Command::Kv(KvWrite::Delete { key: b"a/gone" }));
@@ -32,8 +32,8 @@ fn full_store() -> TestStore {
 /// Returns a store with a record of every table and kind that was added together with the cluster's internal records.
 fn cluster_store() -> TestStore {
     let node = TestStore::new();
-    node.apply(2, &Command::Admit(AdmitMember { wished: 1, name: "node-1" }));
-    node.apply(3, &Command::Admit(AdmitMember { wished: 2, name: "node-2" }));
+    node.apply(2, &Command::Admit(AdmitMember { requested_id: 1, name: "node-1" }));
+    node.apply(3, &Command::Admit(AdmitMember { requested_id: 2, name: "node-2" }));
     node.apply(4, &Command::Retire(RetireMember { node_id: 2 }));
     node.apply(5, &token_create(JoinRole::Learner));
     node.apply(6, &TOKEN_USE);
@@ -173,9 +173,9 @@ fn records_of_access_control_load_and_read_as_they_were_written() {
     assert_eq!(loaded.acl_tokens().unwrap(), written.acl_tokens().unwrap());
     assert_eq!(loaded.acl_methods().unwrap(), written.acl_methods().unwrap());
     assert_eq!(loaded.acl_bindings().unwrap(), written.acl_bindings().unwrap());
-    let holder = loaded.acl_holder(Some(&[7; 32]), "dc1").unwrap();
+    let holder = loaded.acl_resolve(Some(&[7; 32]), "dc1").unwrap();
     assert!(holder.is_some());
-    assert_eq!(holder, written.acl_holder(Some(&[7; 32]), "dc1").unwrap());
+    assert_eq!(holder, written.acl_resolve(Some(&[7; 32]), "dc1").unwrap());
     assert_eq!(loaded.digest().unwrap(), written.digest().unwrap());
 }
 
@@ -194,8 +194,11 @@ fn records_of_agents_load_and_read_as_they_were_written() {
 fn records_of_the_history_load_and_read_as_they_were_written() {
     let set = |value| encoded(&Command::Kv(KvWrite::Set { key: b"a/b", value, flags: 7 }));
     let (old, new) = (set(b"old"), set(b"new"));
-    let by =
-        |author, command| Command::RightsChecked { known: 300, by: Some(By { author, keep: Keep::Usual }), command };
+    let by = |author, command| Command::AclChecked {
+        known: 300,
+        by: Some(Attribution { author, keep: KeepHistory::Usual }),
+        command,
+    };
     let form = Command::Form(FormCluster { cluster_id: ID, version: VERSION_OF_AGENTS });
     let written = applied_in_turn(&[form, by(Author::Token(ID), &old), by(Author::Node("web7"), &new), FORGET_HISTORY]);
     let loaded = loaded_from("v4-history-records.txt", &written);

@@ -5,7 +5,7 @@ use crate::support::ctl::konsulctl;
 use crate::support::wait::so;
 use crate::support::wait_until;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use konsul_api::archive::ArchiveFacts;
+use konsul_api::archive::ArchiveInfo;
 use serde_json::Value;
 use std::io::{Read, Write, copy};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -104,7 +104,7 @@ fn nothing_of_the_log_is_missing_after_the_store_was_out_of_order() {
     }
     line.state.store(FINE, Ordering::SeqCst);
     let reply = client.get("/v1/cluster/archive").unwrap();
-    let last = serde_json::from_str::<ArchiveFacts>(reply.header("X-Konsul-Archive").unwrap()).unwrap().index;
+    let last = serde_json::from_str::<ArchiveInfo>(reply.header("X-Konsul-Archive").unwrap()).unwrap().index;
     wait_until("the log is in the bucket", || {
         let kept = bucket
             .objects()

@@ -44,7 +44,7 @@ fn metas() -> impl Strategy<Value = SnapshotMeta> {
     })
 }
 
-fn append_answers() -> impl Strategy<Value = AppendEntriesResponse> {
+fn append_responses() -> impl Strategy<Value = AppendEntriesResponse> {
     prop_oneof![
         Just(AppendEntriesResponse::Success),
         Just(AppendEntriesResponse::Conflict),
@@ -53,7 +53,7 @@ fn append_answers() -> impl Strategy<Value = AppendEntriesResponse> {
     ]
 }
 
-fn transfer_answers() -> impl Strategy<Value = TransferLeaderResponse> {
+fn transfer_responses() -> impl Strategy<Value = TransferLeaderResponse> {
     prop_oneof![
         Just(Ok(())),
         (votes(), votes()).prop_map(|(expected, actual)| Err(TransferLeaderError::VoteChanged { expected, actual })),
@@ -62,8 +62,8 @@ fn transfer_answers() -> impl Strategy<Value = TransferLeaderResponse> {
     ]
 }
 
-fn standings() -> impl Strategy<Value = LeaderStanding> {
-    prop_oneof![Just(LeaderStanding::Acknowledged), Just(LeaderStanding::CutOff)]
+fn quorum_statuses() -> impl Strategy<Value = QuorumStatus> {
+    prop_oneof![Just(QuorumStatus::Acknowledged), Just(QuorumStatus::CutOff)]
 }
 
 fn written(write: impl FnOnce(&mut Writer)) -> Vec<u8> {
@@ -76,14 +76,14 @@ proptest! {
     #[test]
     fn an_append_survives_the_wire_and_its_entries_share_the_bytes(
         vote in votes(), prev_log_id in option::of(log_ids()), leader_commit in option::of(log_ids()), entries in entries(),
-        standing in standings(),
+        standing in quorum_statuses(),
     ) {
         let request = AppendEntriesRequest { vote, prev_log_id, entries, leader_commit };
         let mut out = Vec::new();
         prop_assert_eq!(put_append(&mut out, (&request, standing), usize::MAX), request.entries.len());
         let bytes = Bytes::from(out);
-        let (read, said) = append(&bytes).unwrap();
-        prop_assert_eq!(said, standing);
+        let (read, text) = append(&bytes).unwrap();
+        prop_assert_eq!(text, standing);
         prop_assert_eq!(read.vote, request.vote);
         prop_assert_eq!(read.prev_log_id, request.prev_log_id);
         prop_assert_eq!(read.leader_commit, request.leader_commit);
@@ -103,7 +103,7 @@ proptest! {
     ) {
         let request = AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
         let mut out = Vec::new();
-        let count = put_append(&mut out, (&request, LeaderStanding::Acknowledged), bytes_max);
+        let count = put_append(&mut out, (&request, QuorumStatus::Acknowledged), bytes_max);
         prop_assert!(count >= request.entries.len().min(1));
         prop_assert!(count <= 1 || out.len() <= bytes_max);
         prop_assert_eq!(&append(&out.into()).unwrap().0.entries, &request.entries[..count]);
@@ -111,26 +111,26 @@ proptest! {
 
     #[test]
     fn votes_and_transfers_survive_the_wire(
-        vote_value in votes(), last_log_id in option::of(log_ids()), flag: bool, to: u64, answer in transfer_answers(),
+        vote_value in votes(), last_log_id in option::of(log_ids()), flag: bool, to: u64, reply in transfer_responses(),
     ) {
         let request = VoteRequest { vote: vote_value, last_log_id, leadership_transfer: flag };
         prop_assert_eq!(vote(&written(|out| put_vote(out, &request))).unwrap(), request);
         let response = VoteResponse { vote: vote_value, last_log_id, vote_granted: flag };
-        prop_assert_eq!(vote_answer(&written(|out| put_vote_answer(out, &response))).unwrap(), response);
+        prop_assert_eq!(vote_response(&written(|out| put_vote_response(out, &response))).unwrap(), response);
         let request = TransferLeaderRequest::new(vote_value, to, last_log_id);
         prop_assert_eq!(transfer(&written(|out| put_transfer(out, &request))).unwrap(), request);
-        prop_assert_eq!(transfer_answer(&written(|out| put_transfer_answer(out, &answer))).unwrap(), answer);
+        prop_assert_eq!(transfer_response(&written(|out| put_transfer_response(out, &reply))).unwrap(), reply);
     }
 
     #[test]
     fn append_answers_and_snapshots_survive_the_wire(
-        answer in append_answers(), vote in votes(), meta in metas(), len: u64, sha256: [u8; 32],
+        reply in append_responses(), vote in votes(), meta in metas(), len: u64, sha256: [u8; 32],
     ) {
-        prop_assert_eq!(append_answer(&written(|out| put_append_answer(out, &answer))).unwrap(), answer);
+        prop_assert_eq!(append_response(&written(|out| put_append_response(out, &reply))).unwrap(), reply);
         let begin = SnapshotBegin { vote, meta, len, sha256 };
         prop_assert_eq!(snapshot_begin(&written(|out| put_snapshot_begin(out, &begin))).unwrap(), begin);
-        let answer = SnapshotResponse { vote };
-        prop_assert_eq!(snapshot_answer(&written(|out| put_snapshot_answer(out, &answer))).unwrap(), answer);
+        let reply = SnapshotResponse { vote };
+        prop_assert_eq!(snapshot_response(&written(|out| put_snapshot_response(out, &reply))).unwrap(), reply);
     }
 
     #[test]
@@ -138,13 +138,13 @@ proptest! {
         if right_version && let Some(version) = bytes.first_mut() {
             *version = VERSION;
         }
-        let _ = (append_answer(&bytes), vote(&bytes), vote_answer(&bytes), transfer(&bytes), transfer_answer(&bytes));
-        let _ = (snapshot_begin(&bytes), snapshot_answer(&bytes), append(&bytes.into()));
+        let _ = (append_response(&bytes), vote(&bytes), vote_response(&bytes), transfer(&bytes), transfer_response(&bytes));
+        let _ = (snapshot_begin(&bytes), snapshot_response(&bytes), append(&bytes.into()));
     }
 }
 
 #[test]
-fn an_append_is_in_the_words_of_before_unless_its_leader_is_cut_off() {
+fn an_append_uses_version_1_unless_its_leader_is_cut_off() {
     let request = AppendEntriesRequest {
         vote: Vote::new_committed(7, 1),
         prev_log_id: None,
@@ -156,7 +156,7 @@ fn an_append_is_in_the_words_of_before_unless_its_leader_is_cut_off() {
         put_append(&mut out, (&request, standing), usize::MAX);
         out
     };
-    let (before, cut_off) = (bytes(LeaderStanding::Acknowledged), bytes(LeaderStanding::CutOff));
+    let (before, cut_off) = (bytes(QuorumStatus::Acknowledged), bytes(QuorumStatus::CutOff));
     assert_eq!((before[0], cut_off[0], &before[1..]), (1, 2, &cut_off[1..]));
     // Older binaries read the vote directly after the version.
     let mut vote = Writer::new();
@@ -167,7 +167,7 @@ fn an_append_is_in_the_words_of_before_unless_its_leader_is_cut_off() {
 
 #[test]
 fn a_newer_version_is_distinguished_from_damage() {
-    let error = append_answer(&[VERSION + 1, APPEND_SUCCESS]).unwrap_err();
+    let error = append_response(&[VERSION + 1, APPEND_SUCCESS]).unwrap_err();
     assert!(matches!(error, DecodeError::Unknown { found: 2, known: 1, .. }), "{error}");
 }
 
@@ -182,23 +182,23 @@ fn mangled_messages_of_peers_are_refused_without_a_panic() {
     let entries = payloads.map(|payload| Entry { log_id: id, payload }).to_vec();
     let request = AppendEntriesRequest { vote: vote_value, prev_log_id: Some(id), entries, leader_commit: Some(id) };
     let mut out = Vec::new();
-    put_append(&mut out, (&request, LeaderStanding::CutOff), usize::MAX);
+    put_append(&mut out, (&request, QuorumStatus::CutOff), usize::MAX);
     survive(&[out], |bytes| drop(append(&Bytes::copy_from_slice(bytes))));
     let meta = SnapshotMeta { last_log_id: Some(id), last_membership: StoredMembership::new(Some(id), membership) };
     let begin = SnapshotBegin { vote: vote_value, meta, len: 5, sha256: [7; 32] };
     survive(&[written(|out| put_snapshot_begin(out, &begin))], |bytes| drop(snapshot_begin(bytes)));
     let ask = VoteRequest { vote: vote_value, last_log_id: Some(id), leadership_transfer: true };
-    let told = VoteResponse { vote: vote_value, last_log_id: Some(id), vote_granted: true };
+    let reported = VoteResponse { vote: vote_value, last_log_id: Some(id), vote_granted: true };
     let hand_over = TransferLeaderRequest::new(vote_value, 2, Some(id));
     let samples = [
         written(|out| put_vote(out, &ask)),
-        written(|out| put_vote_answer(out, &told)),
+        written(|out| put_vote_response(out, &reported)),
         written(|out| put_transfer(out, &hand_over)),
-        written(|out| put_append_answer(out, &AppendEntriesResponse::PartialSuccess(Some(id)))),
-        written(|out| put_snapshot_answer(out, &SnapshotResponse { vote: vote_value })),
+        written(|out| put_append_response(out, &AppendEntriesResponse::PartialSuccess(Some(id)))),
+        written(|out| put_snapshot_response(out, &SnapshotResponse { vote: vote_value })),
     ];
     survive(&samples, |bytes| {
-        let _ = (vote(bytes), vote_answer(bytes), transfer(bytes), transfer_answer(bytes), append_answer(bytes));
-        drop(snapshot_answer(bytes));
+        let _ = (vote(bytes), vote_response(bytes), transfer(bytes), transfer_response(bytes), append_response(bytes));
+        drop(snapshot_response(bytes));
     });
 }

@@ -1,8 +1,8 @@
 //! Members that all moved find each other again at addresses from service discovery. Discovery names the addresses at which a member may
 //! listen; the handshake proves which member answers there.
 
-use super::super::messages::Standing;
-use super::{ANSWER, Announcer, is_refused_as_gone, standing};
+use super::super::messages::MemberStanding;
+use super::{Announcer, RESPONSE_TIMEOUT, is_refused_as_gone, standing};
 use futures_util::future::join_all;
 
 impl Announcer {
@@ -18,22 +18,22 @@ impl Announcer {
     }
 
     async fn greet_unknown(&self, address: &str) {
-        let (peer, answer) = match self.replica.pool.call_at(address, self.greeting(), ANSWER).await {
+        let (peer, response) = match self.replica.pool.call_at(address, self.greeting(), RESPONSE_TIMEOUT).await {
             Ok(answered) => answered,
             Err(error) => {
                 if is_refused_as_gone(&error) {
-                    self.takes_standing(address, Standing::Gone);
+                    self.handle_standing(address, MemberStanding::Removed);
                 }
                 tracing::debug!(address, %error, "no member there");
                 return;
             }
         };
-        if self.replica.pool.heard_at(peer.node_id, address) {
+        if self.replica.pool.record_address(peer.node_id, address) {
             tracing::info!(node = peer.node_id, name = %peer.name, address, "found a member at an address from \
                                                                              discovery");
         }
-        if let Some(standing) = standing(&answer) {
-            self.takes_standing(&peer.name, standing);
+        if let Some(standing) = standing(&response) {
+            self.handle_standing(&peer.name, standing);
         }
     }
 }

@@ -7,17 +7,17 @@
 //! An address is accepted only from the node itself, over a connection that proved its identity, and only after the receiver has
 //! reached the node there. If the configuration of this node or another member names another address of a member, that one is tried as well.
 
+mod address_lookup;
 mod discovered;
 mod new_address;
 mod process;
-mod second_hand;
 
+pub(super) use address_lookup::addresses_in_use;
 pub use process::DuplicateProcess;
-pub(super) use second_hand::addresses_in_use;
 
 use super::members::RequestingMember;
 use super::membership::{Change, ChangeError, Membership};
-use super::messages::{Answer, Answered, ProcessId, Refusal, Request, Standing};
+use super::messages::{MemberStanding, PeerResponse, PeerResult, ProcessId, Refusal, Request};
 use super::replica::{Peer, Replica};
 use crate::peer::{CallError, ConnectError, HandshakeError, NotSentReason, RefusedCode};
 use crate::raft_types::NodeInfo;
@@ -31,20 +31,20 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 /// Interval at which the node checks whether an announcement is due.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which the node checks whether its new address is in the membership, which takes one log entry.
-const LOOK_WRITTEN: Duration = Duration::from_millis(5);
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The pause between two rounds of greetings, which doubles from the minimum to the maximum.
-const PAUSE_MIN: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const GREET_BACKOFF_MIN: Duration = Duration::from_millis(250);
+const GREET_BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The maximum pause of a node that is leaving, because that change takes only a few round trips.
-const PAUSE_LEAVING_MAX: Duration = Duration::from_secs(1);
+const LEAVING_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Time limit of one greeting. The receiver may first have to check whether this node also runs elsewhere.
-pub(super) const ANSWER: Duration = Duration::from_secs(2);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason for greeting the other members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Why {
+enum GreetReason {
     Moved,
     Leaderless,
     Leaving,
@@ -56,92 +56,98 @@ pub struct Announcer {
     replica: Arc<Replica>,
     membership: Membership,
     /// The addresses of members in the configuration of this node, by member name.
-    hints: Arc<HashMap<String, String>>,
+    address_hints: Arc<HashMap<String, String>>,
     processes: Arc<Processes>,
     /// The last address of this node about which the log says that a member has refused it.
-    refused: Arc<Mutex<String>>,
+    refused_address: Arc<Mutex<String>>,
 }
 
 impl Announcer {
     pub(super) fn new(replica: Arc<Replica>, membership: Membership, hints: HashMap<String, String>) -> Announcer {
-        Announcer { replica, membership, hints: Arc::new(hints), processes: Arc::default(), refused: Arc::default() }
+        Announcer {
+            replica,
+            membership,
+            address_hints: Arc::new(hints),
+            processes: Arc::default(),
+            refused_address: Arc::default(),
+        }
     }
 
     /// Waits until a member reports that the cluster was recovered and continued without this node. From then on this node neither votes
     /// nor answers.
-    pub(super) async fn stay_behind(self) {
+    pub(super) async fn depart_when_left_behind(self) {
         let why = tokio::select! {
             () = self.replica.tasks.stop.cancelled() => return,
             why = self.replica.pool.left_behind() => why,
         };
         tracing::error!(%why, "the cluster continued without this node, which stops; its data is kept");
         self.replica.participation.set_left_behind();
-        self.replica.departs(why);
+        self.replica.depart(why);
     }
 
     /// Greets every other member once.
-    pub(super) async fn hear_all(&self) {
-        self.greet_all(Why::Leaderless).await;
+    pub(super) async fn greet_all_once(&self) {
+        self.greet_all(GreetReason::Leaderless).await;
     }
 
     /// Greets the other members whenever there is a reason, as long as the node runs.
-    pub(super) async fn keep_in_touch(self) {
-        let mut state = self.replica.watches().on_cluster();
-        let mut pause = PAUSE_MIN;
+    pub(super) async fn run(self) {
+        let mut state = self.replica.watches().subscribe_cluster();
+        let mut pause = GREET_BACKOFF_MIN;
         loop {
             let wait = match self.reason_to_greet() {
                 Some(why) => {
                     self.greet_all(why).await;
-                    if why != Why::Leaving {
+                    if why != GreetReason::Leaving {
                         Box::pin(self.greet_lost_members()).await;
                     }
                     let jittered = pause.mul_f64(rand::rng().random_range(0.75..1.25));
-                    let longest = if why == Why::Leaving { PAUSE_LEAVING_MAX } else { PAUSE_MAX };
+                    let longest = if why == GreetReason::Leaving { LEAVING_BACKOFF_MAX } else { GREET_BACKOFF_MAX };
                     pause = (pause * 2).min(longest);
                     jittered
                 }
                 None => {
-                    pause = PAUSE_MIN;
-                    LOOK
+                    pause = GREET_BACKOFF_MIN;
+                    POLL_INTERVAL
                 }
             };
             tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => return,
                 () = tokio::time::sleep(wait) => {}
                 // The change may be the retirement of this node, so the next greeting is sent without a long pause.
-                _ = state.changed() => pause = PAUSE_MIN,
+                _ = state.changed() => pause = GREET_BACKOFF_MIN,
             }
         }
     }
 
-    fn reason_to_greet(&self) -> Option<Why> {
+    fn reason_to_greet(&self) -> Option<GreetReason> {
         if self.replica.participation.has_departed() {
             return None;
         }
         let myself = self.replica.identity.node_id;
         match self.replica.state().view().and_then(|view| view.is_retired(myself)) {
-            Ok(true) => return Some(Why::Leaving),
+            Ok(true) => return Some(GreetReason::Leaving),
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "cannot read whether this node was removed"),
         }
-        if self.stated(myself).is_some_and(|stated| stated != self.replica.info()) {
-            return Some(Why::Moved);
+        if self.member_info(myself).is_some_and(|stated| stated != self.replica.info()) {
+            return Some(GreetReason::Moved);
         }
-        self.replica.is_leaderless().then_some(Why::Leaderless)
+        self.replica.is_leaderless().then_some(GreetReason::Leaderless)
     }
 
     /// Returns the name and the addresses that the membership has for this member.
-    fn stated(&self, id: u64) -> Option<NodeInfo> {
+    fn member_info(&self, id: u64) -> Option<NodeInfo> {
         self.replica.peer(id).map(|peer| peer.info)
     }
 
     /// Changes the address at which other nodes reach this one to `rpc`. Returns `false` if the membership did not have the new address
     /// within `limit`. Then the previous address stays in use.
-    pub async fn is_reached_at(&self, rpc: &str, limit: Duration) -> bool {
+    pub async fn change_address(&self, rpc: &str, limit: Duration) -> bool {
         let before = self.replica.info();
         let info = NodeInfo { rpc: rpc.to_owned(), ..before.clone() };
         self.replica.info.store(Arc::new(info.clone()));
-        let is_written = tokio::time::timeout(limit, self.until_stated(&info)).await.is_ok();
+        let is_written = tokio::time::timeout(limit, self.until_in_membership(&info)).await.is_ok();
         if !is_written {
             self.replica.info.store(Arc::new(before));
         }
@@ -151,33 +157,33 @@ impl Announcer {
     /// Announces a new address of this node. The announcement is repeated until the membership has that address.
     pub async fn move_to(&self, rpc: &str) {
         self.replica.info.store(Arc::new(NodeInfo { rpc: rpc.to_owned(), ..self.replica.info() }));
-        self.greet_all(Why::Moved).await;
+        self.greet_all(GreetReason::Moved).await;
     }
 
     /// Waits until the membership has this information about this node, or the node is stopping.
-    async fn until_stated(&self, info: &NodeInfo) {
+    async fn until_in_membership(&self, info: &NodeInfo) {
         let myself = self.replica.identity.node_id;
-        while self.stated(myself).as_ref() != Some(info) && !self.replica.tasks.stop.is_cancelled() {
+        while self.member_info(myself).as_ref() != Some(info) && !self.replica.tasks.stop.is_cancelled() {
             if self.replica.leading_term().is_some() {
                 self.write_address(myself, info.clone()).await;
             }
-            tokio::time::sleep(LOOK_WRITTEN).await;
+            tokio::time::sleep(ADDRESS_POLL_INTERVAL).await;
         }
     }
 
-    async fn greet_all(&self, why: Why) {
+    async fn greet_all(&self, why: GreetReason) {
         let myself = self.replica.identity.node_id;
         let info = self.replica.info();
         let members = self.replica.status().members;
         // A leader writes its own address as soon as another member has reached it there. The only voter cannot wait for that.
-        let mut is_unwritten = why == Why::Moved && self.replica.leading_term().is_some();
+        let mut is_unwritten = why == GreetReason::Moved && self.replica.leading_term().is_some();
         if is_unwritten && members.iter().all(|member| member.peer.id == myself || !member.voter) {
             self.write_address(myself, info).await;
             return;
         }
         let mut greetings = JoinSet::new();
         for other in members.into_iter().map(|member| member.peer).filter(|other| other.id != myself) {
-            let elsewhere = self.hints.get(&other.info.name).filter(|rpc| **rpc != other.info.rpc).cloned();
+            let elsewhere = self.address_hints.get(&other.info.name).filter(|rpc| **rpc != other.info.rpc).cloned();
             let (this, target) = (self.clone(), other.clone());
             greetings.spawn(async move { this.greet(target, None).await });
             if let Some(address) = elsewhere {
@@ -187,10 +193,10 @@ impl Announcer {
         }
         while let Some(greeted) = greetings.join_next().await {
             let Ok(Some((by, standing))) = greeted else { continue };
-            if self.takes_standing(&by, standing) {
+            if self.handle_standing(&by, standing) {
                 return;
             }
-            if standing == Standing::Member && std::mem::take(&mut is_unwritten) {
+            if standing == MemberStanding::Member && std::mem::take(&mut is_unwritten) {
                 self.write_address(myself, info.clone()).await;
             }
         }
@@ -198,22 +204,22 @@ impl Announcer {
 
     /// Greets the members that do not answer, at the addresses that the others use for them.
     async fn greet_lost_members(&self) {
-        let lost = second_hand::lost_members(&self.replica).await;
+        let lost = address_lookup::lost_members(&self.replica).await;
         let greetings = lost.into_iter().map(|(member, address)| self.greet(member, Some(address)));
         for (by, standing) in join_all(greetings).await.into_iter().flatten() {
-            self.takes_standing(&by, standing);
+            self.handle_standing(&by, standing);
         }
     }
 
     /// Handles what another member reports about this node. Returns whether that is final, so that this node departs.
-    pub(super) fn takes_standing(&self, by: &str, standing: Standing) -> bool {
+    pub(super) fn handle_standing(&self, by: &str, standing: MemberStanding) -> bool {
         match standing {
-            Standing::Member | Standing::Stranger => return false,
-            Standing::Gone => {
+            MemberStanding::Member | MemberStanding::Unknown => return false,
+            MemberStanding::Removed => {
                 let (myself, name) = (self.replica.identity.node_id, &self.replica.identity.name);
-                self.replica.departs(format!("node {myself} ({name}) was removed from the cluster, as {by} reports"));
+                self.replica.depart(format!("node {myself} ({name}) was removed from the cluster, as {by} reports"));
             }
-            Standing::Duplicate => self.departs_as_duplicate(by),
+            MemberStanding::Duplicate => self.depart_as_duplicate(by),
         }
         true
     }
@@ -224,77 +230,77 @@ impl Announcer {
     }
 
     /// Greets one member. `at` is an address other than the known one, which is tried over a separate connection.
-    async fn greet(&self, other: Peer, at: Option<String>) -> Option<(String, Standing)> {
+    async fn greet(&self, other: Peer, at: Option<String>) -> Option<(String, MemberStanding)> {
         let request = self.greeting();
-        let answer = match &at {
-            None => self.replica.pool.call(other.id, &other.info, request, ANSWER).await,
+        let response = match &at {
+            None => self.replica.pool.call(other.id, &other.info, request, RESPONSE_TIMEOUT).await,
             Some(address) => {
                 let info = NodeInfo { rpc: address.clone(), ..other.info.clone() };
-                self.replica.pool.call_apart(other.id, &info, request, ANSWER).await
+                self.replica.pool.call_dedicated(other.id, &info, request, RESPONSE_TIMEOUT).await
             }
         };
         let name = other.info.name;
-        let answer = match answer {
-            Ok(answer) => answer,
-            Err(error) if is_refused_as_gone(&error) => return Some((name, Standing::Gone)),
+        let response = match response {
+            Ok(response) => response,
+            Err(error) if is_refused_as_gone(&error) => return Some((name, MemberStanding::Removed)),
             Err(error) => {
                 tracing::debug!(peer = %name, %error, "cannot announce this node to a member");
                 return None;
             }
         };
         if let Some(address) = at
-            && self.replica.pool.heard_at(other.id, &address)
+            && self.replica.pool.record_address(other.id, &address)
         {
             tracing::info!(node = other.id, %name, %address, "found a member at another address");
         }
-        if let Ok(Err(Refusal::Unreadable(why))) = Answered::<Standing>::decode(&answer) {
-            self.note_refusal(&name, &why);
+        if let Ok(Err(Refusal::Unreadable(why))) = PeerResult::<MemberStanding>::decode(&response) {
+            self.log_refusal(&name, &why);
         }
-        standing(&answer).map(|standing| (name, standing))
+        standing(&response).map(|standing| (name, standing))
     }
 
     /// Answers a member that announces its address.
-    pub(super) async fn greeted(
+    pub(super) async fn handle_greeting(
         &self,
         from: RequestingMember,
         info: NodeInfo,
         process: Option<ProcessId>,
-    ) -> Answered<Standing> {
+    ) -> PeerResult<MemberStanding> {
         let id = from.node_id;
-        match self.replica.is_gone(id) {
-            Ok(true) => return Ok(Standing::Gone),
+        match self.replica.is_removed(id) {
+            Ok(true) => return Ok(MemberStanding::Removed),
             Ok(false) => {}
             Err(error) => return Err(Refusal::Unreadable(error.to_string())),
         }
-        let Some(member) = self.replica.peer(id) else { return Ok(Standing::Stranger) };
+        let Some(member) = self.replica.peer(id) else { return Ok(MemberStanding::Unknown) };
         let seat = async {
             let Some(process) = process else { return true };
-            self.has_seat(&member, process, &info.rpc).await
+            self.accept_process(&member, process, &info.rpc).await
         };
         // One after the other, the two could take longer than the sender waits.
-        let (has_seat, reached) = tokio::join!(seat, self.reach_at(&member, &info));
+        let (has_seat, reached) = tokio::join!(seat, self.verify_address(&member, &info));
         if !has_seat {
-            return Ok(Standing::Duplicate);
+            return Ok(MemberStanding::Duplicate);
         }
         // Every released version decodes this refusal, and repeats its greeting after it.
         reached.map_err(Refusal::Unreadable)?;
         let stated = member.info;
         // A new name is accepted only from a node that has proven its id.
-        let is_renamed = from.vouched && from.name == info.name;
+        let is_renamed = from.is_id_certified && from.name == info.name;
         if stated.name == info.name || is_renamed {
-            self.replica.pool.heard_at(id, &info.rpc);
+            self.replica.pool.record_address(id, &info.rpc);
             if stated != info && self.replica.leading_term().is_some() {
                 let this = self.clone();
                 self.replica.tasks.spawn(async move { this.write_address(id, info).await });
             }
         }
-        Ok(Standing::Member)
+        Ok(MemberStanding::Member)
     }
 
     /// Writes the announced name and addresses of a member into the membership, as the leader.
     async fn write_address(&self, id: u64, info: NodeInfo) {
-        let Some(_turn) = self.membership.change_turn().await else { return };
-        let seen = match self.membership.seen() {
+        let Some(_turn) = self.membership.change_permit().await else { return };
+        let seen = match self.membership.leader_view() {
             Ok(Some(seen)) => seen,
             Ok(None) => return,
             Err(error) => {
@@ -304,7 +310,7 @@ impl Announcer {
         };
         // A repeated announcement is written only once. An unfinished change is completed first, by autopilot.
         let news = seen.member(id).is_some_and(|member| member.peer.info != info);
-        if !news || seen.joint || !seen.settled {
+        if !news || seen.joint || !seen.is_committed {
             return;
         }
         // Autopilot treats a newer member of the same name as the replacement of the older one.
@@ -322,7 +328,7 @@ impl Announcer {
             return;
         }
         let (name, rpc, http) = (info.name.clone(), info.rpc.clone(), info.http.clone());
-        match self.membership.carry_out(&seen, &Change::Move { id, info }).await {
+        match self.membership.apply_change(&seen, &Change::Move { id, info }).await {
             Ok(()) => tracing::info!(node = id, %name, %rpc, %http, "the address or name of a member has changed"),
             Err(ChangeError::NotLeader | ChangeError::Overtaken) => {}
             Err(error) => {
@@ -334,8 +340,8 @@ impl Announcer {
 }
 
 /// Returns the standing from the response to a greeting.
-fn standing(answer: &[u8]) -> Option<Standing> {
-    Answered::decode(answer).ok()?.ok()
+fn standing(response: &[u8]) -> Option<MemberStanding> {
+    PeerResult::decode(response).ok()?.ok()
 }
 
 pub(super) fn is_refused_as_gone(error: &CallError) -> bool {

@@ -1,7 +1,7 @@
 //! Checks the new address of a member: each other member connects to it there before it uses that address.
 
 use super::super::messages::Request;
-use super::super::reach::reach;
+use super::super::reach::reachability;
 use super::super::replica::Peer;
 use super::Announcer;
 use crate::raft_types::NodeInfo;
@@ -11,33 +11,36 @@ use konsul_api::sync::lock;
 use std::time::Duration;
 
 /// Time limit for reaching a member at its new address. It is shorter than the time limit of the greeting.
-const REACH: Duration = Duration::from_millis(1_500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl Announcer {
     /// Returns the addresses at which other members answer this node now.
     pub async fn reached_addresses(&self) -> Vec<String> {
-        let reached = reach(&self.replica).await.into_iter().filter(|(_, answer)| answer.is_ok());
+        let reached = reachability(&self.replica).await.into_iter().filter(|(_, response)| response.is_ok());
         let members = reached.filter_map(|(id, _)| self.replica.peer(id));
         members.map(|member| self.replica.pool.address_of(member.id, &member.info)).collect()
     }
 
     /// Checks that a member answers at the address that it announces, unless this node already uses that address.
-    pub(super) async fn reach_at(&self, member: &Peer, announced: &NodeInfo) -> Result<(), String> {
+    pub(super) async fn verify_address(&self, member: &Peer, announced: &NodeInfo) -> Result<(), String> {
         let pool = &self.replica.pool;
         if pool.address_of(member.id, &member.info) == announced.rpc {
             return Ok(());
         }
         // The handshake proves which node answers, so any response suffices.
         // Boxed because this future is large, and would become part of that of every request of a member.
-        let answer =
-            Box::pin(pool.call_apart(member.id, announced, Bytes::from(Request::Process.encode()), REACH)).await;
-        answer.map(drop).map_err(|error| format!("cannot reach this node at {}: {}", announced.rpc, innermost(&error)))
+        let response =
+            Box::pin(pool.call_dedicated(member.id, announced, Bytes::from(Request::Process.encode()), PROBE_TIMEOUT))
+                .await;
+        response
+            .map(drop)
+            .map_err(|error| format!("cannot reach this node at {}: {}", announced.rpc, innermost(&error)))
     }
 
     /// Logs that a member has refused the greeting of this node, once for each address.
-    pub(super) fn note_refusal(&self, by: &str, why: &str) {
+    pub(super) fn log_refusal(&self, by: &str, why: &str) {
         let rpc = self.replica.info().rpc;
-        if std::mem::replace(&mut *lock(&self.refused), rpc.clone()) != rpc {
+        if std::mem::replace(&mut *lock(&self.refused_address), rpc.clone()) != rpc {
             tracing::warn!(
                 peer = by,
                 why,

@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// A running process answers within this time. Otherwise its host is considered down.
-const ANSWER: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A process that was rejected, because another one with the same identity runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,17 +36,17 @@ pub struct DuplicateProcess {
 pub(super) struct Processes {
     own: ProcessId,
     /// The process that is accepted as each member, as far as it was checked.
-    seated: Mutex<HashMap<u64, ProcessId>>,
+    accepted: Mutex<HashMap<u64, ProcessId>>,
     /// The last process that was rejected.
-    second: watch::Sender<Option<DuplicateProcess>>,
+    last_duplicate: watch::Sender<Option<DuplicateProcess>>,
     /// Whether this process itself was rejected.
-    turned_away: AtomicBool,
+    is_rejected: AtomicBool,
 }
 
 impl Default for Processes {
     fn default() -> Processes {
-        let (seated, second) = (Mutex::default(), watch::Sender::new(None));
-        Processes { own: ProcessId::draw(), seated, second, turned_away: AtomicBool::new(false) }
+        let (accepted, last_duplicate) = (Mutex::default(), watch::Sender::new(None));
+        Processes { own: ProcessId::random(), accepted, last_duplicate, is_rejected: AtomicBool::new(false) }
     }
 }
 
@@ -57,35 +57,34 @@ impl Announcer {
 
     /// Follows the processes that this node rejects because another one with the same identity runs.
     pub fn duplicate_processes(&self) -> watch::Receiver<Option<DuplicateProcess>> {
-        self.processes.second.subscribe()
+        self.processes.last_duplicate.subscribe()
     }
 
     /// Whether this node departs because another process with its identity runs.
     pub fn is_duplicate_process(&self) -> bool {
-        self.processes.turned_away.load(Ordering::SeqCst)
+        self.processes.is_rejected.load(Ordering::SeqCst)
     }
 
     /// Makes this node depart, because a member reported another process with the same identity.
-    pub(super) fn departs_as_duplicate(&self, by: &str) {
-        self.processes.turned_away.store(true, Ordering::SeqCst);
+    pub(super) fn depart_as_duplicate(&self, by: &str) {
+        self.processes.is_rejected.store(true, Ordering::SeqCst);
         let identity = &self.replica.identity;
         let (id, name) = (identity.node_id, &identity.name);
         let at = self.replica.peer(id).map(|peer| format!(" at {}", peer.info.rpc)).unwrap_or_default();
-        self.replica.departs(format!(
-            "another process with the identity of node {id} ({name}) is running{at}, as {by} reports"
-        ));
+        self.replica
+            .depart(format!("another process with the identity of node {id} ({name}) is running{at}, as {by} reports"));
     }
 
     /// Whether this process may act as that member, which claims to listen at `rpc`.
-    pub(super) async fn has_seat(&self, member: &Peer, process: ProcessId, rpc: &str) -> bool {
+    pub(super) async fn accept_process(&self, member: &Peer, process: ProcessId, rpc: &str) -> bool {
         let processes = &self.processes;
-        let seated = |id| lock(&processes.seated).get(&id).copied();
+        let seated = |id| lock(&processes.accepted).get(&id).copied();
         if seated(member.id) == Some(process) {
             return true;
         }
         let first = self.process_of(member).await;
         if first.is_none_or(|first| first == process) {
-            let mut seated = lock(&processes.seated);
+            let mut seated = lock(&processes.accepted);
             seated.insert(member.id, process);
             return true;
         }
@@ -99,14 +98,14 @@ impl Announcer {
             "rejected a second process with the identity of a member; was its disk copied?"
         );
         self.replica.metrics.duplicate_processes.inc();
-        processes.second.send_replace(Some(DuplicateProcess { id, name, rpc: rpc.to_owned(), first_rpc }));
+        processes.last_duplicate.send_replace(Some(DuplicateProcess { id, name, rpc: rpc.to_owned(), first_rpc }));
         false
     }
 
     /// Returns the process that answers at the known address of the member. For an earlier release, which has no process number, it returns
     /// zero.
     async fn process_of(&self, member: &Peer) -> Option<ProcessId> {
-        match self.replica.ask(member, &Request::Process, ANSWER).await {
+        match self.replica.call(member, &Request::Process, RESPONSE_TIMEOUT).await {
             Ok(process) => Some(process),
             Err(CallFailed::Refused(Refusal::Unreadable(_))) => Some(ProcessId(0)),
             // The process at that address may be starting, and is not a member yet.

@@ -6,7 +6,7 @@
 //!
 //! A node whose disk was restored to an older state is fenced as well (see `disks`), and acknowledges nothing either.
 
-use super::super::messages::{Examined, FenceStatus, Verdict};
+use super::super::messages::{FenceStatus, MemberReport, Verdict};
 use super::super::replica::Role;
 use super::StateComparison;
 use crate::durable::DurableError;
@@ -17,22 +17,22 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Interval between attempts to transfer leadership to another node.
-const ASIDE: Duration = Duration::from_millis(500);
+const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 impl StateComparison {
     /// Returns the report of this node about its state and its binary.
-    pub fn examined(&self) -> Examined {
-        let standing = match (self.replica.is_fenced(), self.progress.asks.load(Ordering::SeqCst)) {
-            (false, _) => FenceStatus::Sound,
+    pub fn own_report(&self) -> MemberReport {
+        let fence = match (self.replica.is_fenced(), self.progress.wants_recheck.load(Ordering::SeqCst)) {
+            (false, _) => FenceStatus::Unfenced,
             (true, false) => FenceStatus::Fenced,
-            (true, true) => FenceStatus::Asks,
+            (true, true) => FenceStatus::WantsRecheck,
         };
-        Examined {
-            program: env!("CARGO_PKG_VERSION").to_owned(),
+        MemberReport {
+            binary_version: env!("CARGO_PKG_VERSION").to_owned(),
             versions: (VERSION_MIN, VERSION_MAX),
-            taken: self.replica.state().newest_digest(),
-            standing,
-            has_room: Some(self.replica.space.disk_full().is_none()),
+            digest: self.replica.state().newest_digest(),
+            fence,
+            has_space: Some(self.replica.space.disk_full().is_none()),
             speed: Some(self.replica.disk().speed()),
             progress: Some(self.replica.progress()),
         }
@@ -41,29 +41,30 @@ impl StateComparison {
     /// Compares the digest of this node with that of the majority, which the leader sends. A node with a different digest is fenced; a
     /// fenced node with the same digest is released. Without a digest of this check point nothing changes. Returns whether this node is
     /// fenced afterwards.
-    pub(in crate::raft) async fn judged(&self, verdict: &Verdict) -> bool {
-        let Some(mine) = self.replica.state().newest_digest().filter(|mine| mine.index == verdict.at.index) else {
+    pub(in crate::raft) async fn apply_verdict(&self, verdict: &Verdict) -> bool {
+        let Some(mine) = self.replica.state().newest_digest().filter(|mine| mine.index == verdict.check_point.index)
+        else {
             return self.replica.is_fenced();
         };
-        self.progress.asks.store(false, Ordering::SeqCst);
-        match (mine.digest == verdict.at.digest, self.replica.storage.fence.is_up()) {
-            (true, true) => self.take_fence_down().await,
-            (false, false) => self.put_fence_up(verdict).await,
+        self.progress.wants_recheck.store(false, Ordering::SeqCst);
+        match (mine.digest == verdict.check_point.digest, self.replica.storage.fence.is_up()) {
+            (true, true) => self.clear_fence().await,
+            (false, false) => self.raise_fence(verdict).await,
             (true, false) | (false, true) => {}
         }
         self.replica.is_fenced()
     }
 
-    async fn put_fence_up(&self, verdict: &Verdict) {
-        let Verdict { at, agree, voters } = verdict;
+    async fn raise_fence(&self, verdict: &Verdict) {
+        let Verdict { check_point, agreeing: agree, voters } = verdict;
         let why = format!(
             "at log index {}, the state of this node differs from that of {agree} of {voters} voters; it answers no \
              clients until its state is correct again: see the runbook corrupted-storage",
-            at.index
+            check_point.index
         );
         let message_id = events::NODE_FENCED;
-        tracing::error!(message_id, index = at.index.get(), agree, voters, "fenced: {why}");
-        if let Err(error) = self.change_fence(move |fence| fence.put_up(&why)).await {
+        tracing::error!(message_id, index = check_point.index.get(), agree, voters, "fenced: {why}");
+        if let Err(error) = self.change_fence(move |fence| fence.raise(&why)).await {
             tracing::error!(
                 error,
                 "the fence could not be written to disk, so a restart would remove it; stop this node and do not start \
@@ -71,20 +72,20 @@ impl StateComparison {
             );
         }
         self.replica.metrics.raft.fenced.set(1);
-        self.replica.campaign_as_due();
+        self.replica.update_campaigning();
         // Clients that wait for a change are woken, so that they receive the error.
         self.replica.watches().wake_all();
         let this = self.clone();
-        self.replica.tasks.spawn(async move { this.step_aside().await });
+        self.replica.tasks.spawn(async move { this.step_down_while_fenced().await });
     }
 
-    async fn take_fence_down(&self) {
-        match self.change_fence(Fence::take_down).await {
+    async fn clear_fence(&self) {
+        match self.change_fence(Fence::clear).await {
             Ok(()) => {
                 let message_id = events::NODE_UNFENCED;
                 tracing::info!(message_id, "the fence was removed: the state of this node is correct again");
                 self.replica.metrics.raft.fenced.set(0);
-                self.replica.campaign_as_due();
+                self.replica.update_campaigning();
             }
             Err(error) => tracing::error!(error, "the fence cannot be removed; it stays"),
         }
@@ -101,13 +102,13 @@ impl StateComparison {
     }
 
     /// Transfers leadership to another node, as long as this one is fenced and leads.
-    async fn step_aside(self) {
+    async fn step_down_while_fenced(self) {
         while self.replica.is_fenced() && self.replica.role() == Role::Leader && !self.replica.tasks.stop.is_cancelled()
         {
             self.membership.hand_over().await;
             tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => return,
-                () = tokio::time::sleep(ASIDE) => {}
+                () = tokio::time::sleep(TRANSFER_RETRY_INTERVAL) => {}
             }
         }
     }

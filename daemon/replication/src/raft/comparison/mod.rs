@@ -7,14 +7,15 @@
 
 mod fence;
 
-use super::members::why_not_called;
+use super::members::failure_cause;
 use super::membership::Membership;
 use super::messages::{
-    Answered, Compared, Comparison, Examined, FenceStatus, Fenced, NotCommitted, NotCompared, Refusal, Request, Verdict,
+    Comparison, FenceStatus, Fenced, MemberDigest, MemberReport, NotCommitted, NotCompared, PeerResult, Refusal,
+    Request, Verdict,
 };
 use super::proposer::{AttemptResult, Proposer};
 use super::replica::{CallFailed, Peer, Replica};
-use crate::storage::Taken;
+use crate::storage::IndexedDigest;
 use crate::telemetry::events;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -29,13 +30,13 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 /// A member that does not answer within this time is asked again.
-const ASK: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between requests to a member that has not reached the check point.
-const AGAIN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A member that never answers is given up after this time.
-const SILENT_MAX: Duration = Duration::from_secs(5);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time in which a member must apply the log up to the check point and read its state.
-const COLLECT_MAX: Duration = Duration::from_secs(60);
+const COLLECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reason why the states were not compared.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -55,23 +56,23 @@ pub enum CompareError {
 
 /// The data that a member has reported so far.
 #[derive(Debug, Clone)]
-struct Heard {
+struct PolledMember {
     peer: Peer,
     voter: bool,
     /// `None` if the member has not reported a digest yet.
-    found: Option<Result<Digest, String>>,
-    standing: FenceStatus,
+    digest: Option<Result<Digest, String>>,
+    fence: FenceStatus,
     /// The reason to report if the member is given up without a digest.
-    excuse: String,
+    missing_reason: String,
     answered: bool,
 }
 
 /// Returns the digest that a majority of the voters holds, the number of voters that hold it, and the number of all voters.
-fn majority(heard: &[Heard]) -> Option<(Digest, u64, u64)> {
+fn majority(heard: &[PolledMember]) -> Option<(Digest, u64, u64)> {
     let voters = heard.iter().filter(|member| member.voter).count();
     let mut holders: BTreeMap<[u8; 32], usize> = BTreeMap::new();
     for member in heard.iter().filter(|member| member.voter) {
-        if let Some(Ok(digest)) = member.found {
+        if let Some(Ok(digest)) = member.digest {
             *holders.entry(digest.0).or_default() += 1;
         }
     }
@@ -93,15 +94,15 @@ struct Progress {
     /// Held during a comparison, so that only one runs at a time.
     comparing: Mutex<()>,
     /// The last comparison that this node made as the leader.
-    compared: watch::Sender<Option<Comparison>>,
+    last: watch::Sender<Option<Comparison>>,
     /// Whether this node was fenced before its start and has not been compared since.
-    asks: AtomicBool,
+    wants_recheck: AtomicBool,
 }
 
 impl StateComparison {
     pub(super) fn new(replica: Arc<Replica>, proposer: Proposer, membership: Membership) -> StateComparison {
-        let asks = AtomicBool::new(replica.storage.fence.is_up());
-        let progress = Progress { comparing: Mutex::default(), compared: watch::Sender::new(None), asks };
+        let wants_recheck = AtomicBool::new(replica.storage.fence.is_up());
+        let progress = Progress { comparing: Mutex::default(), last: watch::Sender::new(None), wants_recheck };
         StateComparison { replica, proposer, membership, progress: Arc::new(progress) }
     }
 
@@ -111,8 +112,8 @@ impl StateComparison {
         let started = Instant::now();
         loop {
             match self.try_compare().await {
-                Err(CompareError::NoLeader) if started.elapsed() < self.replica.settings.hold => {
-                    tokio::time::sleep(AGAIN).await;
+                Err(CompareError::NoLeader) if started.elapsed() < self.replica.settings.leader_wait => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 done => return done,
             }
@@ -121,10 +122,10 @@ impl StateComparison {
 
     async fn try_compare(&self) -> Result<Comparison, CompareError> {
         if self.replica.leads() {
-            return self.compare_here().await;
+            return self.compare_as_leader().await;
         }
         let leader = self.replica.claimed_leader().ok_or(CompareError::NoLeader)?;
-        match self.replica.ask(&leader, &Request::Compare, COLLECT_MAX + ASK * 4).await {
+        match self.replica.call(&leader, &Request::Compare, COLLECT_TIMEOUT + RESPONSE_TIMEOUT * 4).await {
             Ok(Ok(comparison)) => Ok(comparison),
             Ok(Err(NotCompared(why))) => Err(CompareError::Failed(why)),
             Err(CallFailed::Refused(Refusal::NotLeader)) => Err(CompareError::NoLeader),
@@ -139,8 +140,8 @@ impl StateComparison {
     }
 
     /// Compares the states at the request of another member, as the leader.
-    pub(super) async fn compare_for_peer(&self) -> Answered<Result<Comparison, NotCompared>> {
-        match self.compare_here().await {
+    pub(super) async fn compare_for_peer(&self) -> PeerResult<Result<Comparison, NotCompared>> {
+        match self.compare_as_leader().await {
             Ok(comparison) => Ok(Ok(comparison)),
             Err(CompareError::NoLeader) => Err(Refusal::NotLeader),
             Err(error) => Ok(Err(NotCompared(error.to_string()))),
@@ -149,53 +150,55 @@ impl StateComparison {
 
     /// Follows the comparisons that this node makes as the leader.
     pub fn comparisons(&self) -> watch::Receiver<Option<Comparison>> {
-        self.progress.compared.subscribe()
+        self.progress.last.subscribe()
     }
 
     /// Asks every member for its status, as the leader. Returns whether a fenced member is waiting for a comparison.
-    pub async fn look_at_states(&self) -> bool {
+    pub async fn poll_members(&self) -> bool {
         if self.replica.cluster_version().is_ok_and(|version| version < VERSION_OF_CHECK_POINTS) {
             return false;
         }
         let members = self.replica.status().members;
-        let asked = members.iter().map(|member| async move { (member.peer.id, self.examine(&member.peer).await.ok()) });
-        let examined = join_all(asked).await;
+        let requested =
+            members.iter().map(|member| async move { (member.peer.id, self.fetch_report(&member.peer).await.ok()) });
+        let examined = join_all(requested).await;
         let participation = &self.replica.participation;
         participation.retain_fenced(|id| members.iter().any(|member| member.peer.id == id));
         for (id, examined) in &examined {
             // A member that does not answer keeps its last known status.
             if let Some(examined) = examined {
-                participation.set_fenced(*id, examined.standing.is_fenced());
+                participation.set_fenced(*id, examined.fence.is_fenced());
             }
         }
-        examined.iter().any(|(_, examined)| examined.as_ref().is_some_and(|it| it.standing == FenceStatus::Asks))
+        examined.iter().any(|(_, examined)| examined.as_ref().is_some_and(|it| it.fence == FenceStatus::WantsRecheck))
     }
 
     /// Returns the report of a member about itself, or the reason why there is none.
-    pub async fn examine(&self, peer: &Peer) -> Result<Examined, String> {
+    pub async fn fetch_report(&self, peer: &Peer) -> Result<MemberReport, String> {
         if peer.id == self.replica.identity.node_id {
-            return Ok(self.examined());
+            return Ok(self.own_report());
         }
-        self.replica.ask(peer, &Request::Examine, ASK).await.map_err(|error| why_silent(&error))
+        self.replica.call(peer, &Request::MemberReport, RESPONSE_TIMEOUT).await.map_err(|error| why_silent(&error))
     }
 
-    async fn compare_here(&self) -> Result<Comparison, CompareError> {
+    async fn compare_as_leader(&self) -> Result<Comparison, CompareError> {
         let _turn = self.progress.comparing.lock().await;
         self.may_compare()?;
         let index = self.write_check_point().await?;
         let mut heard = self.collect(index).await;
         let agreed = majority(&heard);
-        if let Some((digest, agree, voters)) = agreed {
-            self.tell(&mut heard, &Verdict { at: Taken { index, digest }, agree, voters }).await;
+        if let Some((digest, agreeing, voters)) = agreed {
+            self.send_verdict(&mut heard, &Verdict { check_point: IndexedDigest { index, digest }, agreeing, voters })
+                .await;
         }
         let comparison = Comparison {
             index,
             at_ms: self.replica.clock.wall().as_millis(),
             agreed: agreed.map(|(digest, _, _)| digest),
-            members: heard.into_iter().map(compared).collect(),
+            members: heard.into_iter().map(member_digest).collect(),
         };
-        self.note(&comparison);
-        self.progress.compared.send_replace(Some(comparison.clone()));
+        self.record(&comparison);
+        self.progress.last.send_replace(Some(comparison.clone()));
         Ok(comparison)
     }
 
@@ -203,7 +206,7 @@ impl StateComparison {
         let mut encoded = Vec::new();
         CheckPoint.encode(&mut encoded);
         // This bypasses the checks for client writes: a leader that is the only voter and fenced must be able to compare itself.
-        match self.proposer.propose_here(&Bytes::from(encoded), &[]).await {
+        match self.proposer.propose_as_leader(&Bytes::from(encoded), &[]).await {
             AttemptResult::Done(Ok(committed)) => {
                 self.replica.metrics.raft.applied.count(CheckPoint.label());
                 Ok(committed.index)
@@ -214,65 +217,65 @@ impl StateComparison {
     }
 
     /// Asks every member until it has reported its digest, or until there is a reason not to wait for it.
-    async fn collect(&self, index: Index) -> Vec<Heard> {
+    async fn collect(&self, index: Index) -> Vec<PolledMember> {
         let started = Instant::now();
         let members = self.replica.status().members.into_iter();
-        let mut heard: Vec<Heard> = members
-            .map(|member| Heard {
+        let mut heard: Vec<PolledMember> = members
+            .map(|member| PolledMember {
                 peer: member.peer,
                 voter: member.voter,
-                found: None,
-                standing: FenceStatus::Sound,
-                excuse: String::new(),
+                digest: None,
+                fence: FenceStatus::Unfenced,
+                missing_reason: String::new(),
                 answered: false,
             })
             .collect();
         loop {
-            let open = heard.iter_mut().filter(|member| member.found.is_none());
+            let open = heard.iter_mut().filter(|member| member.digest.is_none());
             join_all(open.map(|member| async move {
-                match self.examine(&member.peer).await {
-                    Ok(examined) => member.take(index, &examined),
-                    Err(why) => member.excuse = why,
+                match self.fetch_report(&member.peer).await {
+                    Ok(examined) => member.record(index, &examined),
+                    Err(why) => member.missing_reason = why,
                 }
             }))
             .await;
             let waited = started.elapsed();
-            for member in heard.iter_mut().filter(|member| member.found.is_none()) {
-                let longest = if member.answered { COLLECT_MAX } else { SILENT_MAX };
+            for member in heard.iter_mut().filter(|member| member.digest.is_none()) {
+                let longest = if member.answered { COLLECT_TIMEOUT } else { SILENCE_TIMEOUT };
                 if waited >= longest {
-                    member.found = Some(Err(std::mem::take(&mut member.excuse)));
+                    member.digest = Some(Err(std::mem::take(&mut member.missing_reason)));
                 }
             }
-            if heard.iter().all(|member| member.found.is_some()) || self.replica.tasks.stop.is_cancelled() {
+            if heard.iter().all(|member| member.digest.is_some()) || self.replica.tasks.stop.is_cancelled() {
                 return heard;
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Sends the digest of the majority to every member that reported one. A member that does not answer learns it from the next
     /// comparison.
-    async fn tell(&self, heard: &mut [Heard], verdict: &Verdict) {
-        let holders = heard.iter_mut().filter(|member| matches!(member.found, Some(Ok(_))));
-        let told = holders.map(|member| async move {
+    async fn send_verdict(&self, heard: &mut [PolledMember], verdict: &Verdict) {
+        let holders = heard.iter_mut().filter(|member| matches!(member.digest, Some(Ok(_))));
+        let reported = holders.map(|member| async move {
             let fenced = if member.peer.id == self.replica.identity.node_id {
-                Ok(self.judged(verdict).await)
+                Ok(self.apply_verdict(verdict).await)
             } else {
-                let answer = self.replica.ask(&member.peer, &Request::Judge { verdict: *verdict }, ASK).await;
-                answer.map(|Fenced(fenced)| fenced).map_err(|error| why_silent(&error))
+                let response = self.replica.call(&member.peer, &Request::Verdict { verdict: *verdict }, RESPONSE_TIMEOUT).await;
+                response.map(|Fenced(fenced)| fenced).map_err(|error| why_silent(&error))
             };
             match fenced {
-                Ok(true) => member.standing = FenceStatus::Fenced,
-                Ok(false) => member.standing = FenceStatus::Sound,
+                Ok(true) => member.fence = FenceStatus::Fenced,
+                Ok(false) => member.fence = FenceStatus::Unfenced,
                 Err(why) => {
                     tracing::warn!(node = %member.peer.info.name, %why, "a member did not receive the result of the comparison");
                 }
             }
         });
-        join_all(told).await;
+        join_all(reported).await;
     }
 
-    fn note(&self, comparison: &Comparison) {
+    fn record(&self, comparison: &Comparison) {
         let index = comparison.index.get();
         for member in &comparison.members {
             self.replica.participation.set_fenced(member.id, member.fenced);
@@ -312,17 +315,17 @@ impl StateComparison {
     }
 }
 
-impl Heard {
-    fn take(&mut self, index: Index, examined: &Examined) {
+impl PolledMember {
+    fn record(&mut self, index: Index, examined: &MemberReport) {
         self.answered = true;
-        self.standing = examined.standing;
-        match examined.taken {
-            Some(taken) if taken.index == index => self.found = Some(Ok(taken.digest)),
+        self.fence = examined.fence;
+        match examined.digest {
+            Some(taken) if taken.index == index => self.digest = Some(Ok(taken.digest)),
             Some(taken) if taken.index > index => {
-                self.found = Some(Err(format!("it is already at a later check point, {}", taken.index)));
+                self.digest = Some(Err(format!("it is already at a later check point, {}", taken.index)));
             }
             Some(_) | None => {
-                self.excuse = format!("it did not reach the check point within {} ms", millis(COLLECT_MAX));
+                self.missing_reason = format!("it did not reach the check point within {} ms", millis(COLLECT_TIMEOUT));
             }
         }
     }
@@ -330,18 +333,18 @@ impl Heard {
 
 fn why_silent(error: &CallFailed) -> String {
     match error {
-        CallFailed::Call(error) => format!("it does not answer: {}", why_not_called(error)),
-        CallFailed::Answer(_) | CallFailed::Refused(_) => error.to_string(),
+        CallFailed::Call(error) => format!("it does not answer: {}", failure_cause(error)),
+        CallFailed::Decode(_) | CallFailed::Refused(_) => error.to_string(),
     }
 }
 
-fn compared(heard: Heard) -> Compared {
-    Compared {
+fn member_digest(heard: PolledMember) -> MemberDigest {
+    MemberDigest {
         id: heard.peer.id,
         name: heard.peer.info.name,
         voter: heard.voter,
-        digest: heard.found.unwrap_or_else(|| Err("this node is stopping".to_owned())),
-        fenced: heard.standing.is_fenced(),
+        digest: heard.digest.unwrap_or_else(|| Err("this node is stopping".to_owned())),
+        fenced: heard.fence.is_fenced(),
     }
 }
 
@@ -350,16 +353,23 @@ mod tests {
     use super::*;
     use crate::raft_types::NodeInfo;
 
-    fn heard(id: u64, voter: bool, digest: Option<u8>) -> Heard {
+    fn polled(id: u64, voter: bool, digest: Option<u8>) -> PolledMember {
         let info = NodeInfo { name: format!("n{id}"), ..NodeInfo::default() };
         let found = digest.map_or_else(|| Err("away".to_owned()), |byte| Ok(Digest([byte; 32])));
-        let (standing, excuse) = (FenceStatus::Sound, String::new());
-        Heard { peer: Peer { id, info }, voter, found: Some(found), standing, excuse, answered: digest.is_some() }
+        let (fence, missing_reason) = (FenceStatus::Unfenced, String::new());
+        PolledMember {
+            peer: Peer { id, info },
+            voter,
+            digest: Some(found),
+            fence,
+            missing_reason,
+            answered: digest.is_some(),
+        }
     }
 
-    fn members(voters: &[Option<u8>], learners: &[Option<u8>]) -> Vec<Heard> {
+    fn members(voters: &[Option<u8>], learners: &[Option<u8>]) -> Vec<PolledMember> {
         let all = voters.iter().map(|digest| (true, digest)).chain(learners.iter().map(|digest| (false, digest)));
-        (1..).zip(all).map(|(id, (voter, digest))| heard(id, voter, *digest)).collect()
+        (1..).zip(all).map(|(id, (voter, digest))| polled(id, voter, *digest)).collect()
     }
 
     #[test]
@@ -391,7 +401,7 @@ mod tests {
                 index: Index::new(9),
                 at_ms: 0,
                 agreed: majority(&heard).map(|(digest, _, _)| digest),
-                members: heard.into_iter().map(compared).collect(),
+                members: heard.into_iter().map(member_digest).collect(),
             }
         };
         let names = |comparison: &Comparison| comparison.deviating().map(|it| it.name.clone()).collect::<Vec<_>>();
@@ -405,22 +415,22 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_of_another_check_point_is_none_of_this_one() {
-        let examined = |index| Examined {
-            program: String::new(),
+    fn a_digest_of_another_check_point_is_ignored() {
+        let examined = |index| MemberReport {
+            binary_version: String::new(),
             versions: (1, 2),
-            taken: Some(Taken { index: Index::new(index), digest: Digest([1; 32]) }),
-            standing: FenceStatus::Sound,
-            has_room: None,
+            digest: Some(IndexedDigest { index: Index::new(index), digest: Digest([1; 32]) }),
+            fence: FenceStatus::Unfenced,
+            has_space: None,
             speed: None,
             progress: None,
         };
-        let mut member = Heard { found: None, ..heard(1, true, Some(1)) };
-        member.take(Index::new(9), &examined(8));
-        assert_eq!(member.found, None, "it is waited for");
-        member.take(Index::new(9), &examined(9));
-        assert_eq!(member.found, Some(Ok(Digest([1; 32]))));
-        member.take(Index::new(9), &examined(10));
-        assert!(member.found.unwrap().is_err());
+        let mut member = PolledMember { digest: None, ..polled(1, true, Some(1)) };
+        member.record(Index::new(9), &examined(8));
+        assert_eq!(member.digest, None, "it is waited for");
+        member.record(Index::new(9), &examined(9));
+        assert_eq!(member.digest, Some(Ok(Digest([1; 32]))));
+        member.record(Index::new(9), &examined(10));
+        assert!(member.digest.unwrap().is_err());
     }
 }

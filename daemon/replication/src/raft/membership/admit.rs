@@ -1,9 +1,9 @@
 //! Admits the first member and all later ones. Each gets an id that no node ever had, and is a learner until it is promoted.
 
 use super::super::proposer::ProposeError;
-use super::super::replica::PAUSE;
+use super::super::replica::RETRY_BACKOFF_MIN;
 use super::Membership;
-use super::leader_changes::{CHANGE_TIMEOUT, ChangeError, why_not};
+use super::leader_changes::{CHANGE_TIMEOUT, ChangeError, change_error};
 use super::learners::RecordError;
 use crate::raft_types::{NodeInfo, TypeConfig};
 use crate::storage::Identity;
@@ -41,7 +41,7 @@ impl Membership {
     pub async fn write_formation(&self) -> Result<(), ProposeError> {
         let Identity { cluster_id, node_id, name, .. } = &self.replica.identity;
         self.proposer.propose(&FormCluster { cluster_id: *cluster_id, version: VERSION_MAX }).await?;
-        self.proposer.propose(&AdmitMember { wished: *node_id, name }).await.map(drop)
+        self.proposer.propose(&AdmitMember { requested_id: *node_id, name }).await.map(drop)
     }
 
     /// Whether the state names the cluster that it belongs to.
@@ -51,18 +51,18 @@ impl Membership {
 
     /// Grants a node id to a new node and makes it a learner, as the leader. The node is promoted when it has caught up, unless it is meant
     /// to stay a learner.
-    pub async fn admit(&self, wished: u64, info: NodeInfo, role: JoinRole) -> Result<u64, AdmitError> {
+    pub async fn admit(&self, requested_id: u64, info: NodeInfo, role: JoinRole) -> Result<u64, AdmitError> {
         if !self.replica.leads() {
             return Err(AdmitError::NotLeader);
         }
-        let admitted = self.proposer.propose(&AdmitMember { wished, name: &info.name }).await;
+        let admitted = self.proposer.propose(&AdmitMember { requested_id, name: &info.name }).await;
         let node_id = admitted.map_err(|source| AdmitError::Propose { source })?.outcome;
         tracing::info!(message_id = events::MEMBER_ADMITTED, node = node_id, name = %info.name, rpc = %info.rpc, "a \
                                                                                                                   node \
                                                                                                                   was \
                                                                                                                   admitted to the cluster");
         if role == JoinRole::Learner {
-            self.keep_learner(node_id, true).await.map_err(|source| AdmitError::Record { source })?;
+            self.set_stays_learner(node_id, true).await.map_err(|source| AdmitError::Record { source })?;
         }
         let added = tokio::time::timeout(CHANGE_TIMEOUT, self.add_learner(node_id, info)).await;
         added.map_err(|_| AdmitError::TimedOut { waited_ms: millis(CHANGE_TIMEOUT) })?.map(|()| node_id)
@@ -70,14 +70,14 @@ impl Membership {
 
     /// Adds the learner once no other change is in progress, because the previous node may just be receiving its vote.
     async fn add_learner(&self, id: u64, info: NodeInfo) -> Result<(), AdmitError> {
-        let Some(_turn) = self.change_turn().await else { return Err(AdmitError::NotLeader) };
+        let Some(_turn) = self.change_permit().await else { return Err(AdmitError::NotLeader) };
         loop {
             // This does not wait for the replication, because openraft reports a learner that it never reached as caught up.
             let Err(error) = self.replica.raft.add_learner(id, info.clone(), false).await else { return Ok(()) };
-            match why_not(error) {
+            match change_error(error) {
                 ChangeError::NotLeader => return Err(AdmitError::NotLeader),
                 // An earlier change is unfinished, because its leader changed or its time limit passed.
-                ChangeError::Overtaken => tokio::time::sleep(PAUSE).await,
+                ChangeError::Overtaken => tokio::time::sleep(RETRY_BACKOFF_MIN).await,
                 ChangeError::Refused { source } => return Err(AdmitError::Learner { source }),
                 error @ (ChangeError::State { .. } | ChangeError::Retire { .. } | ChangeError::TimedOut { .. }) => {
                     unreachable!("openraft's refusals have no such cause: {error}")

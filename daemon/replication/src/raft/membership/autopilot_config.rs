@@ -17,7 +17,7 @@ const VERSION: u8 = 1;
 pub struct AutopilotConfig {
     /// Whether dead servers lose their votes, and are removed if they do not return.
     pub cleanup_dead_servers: bool,
-    /// A server that was silent for longer is not healthy. The effective limit is at least two leases, see [`Membership::contact_max`].
+    /// A server that was silent for longer is not healthy. The effective limit is at least two leases, see [`Membership::silence_threshold`].
     pub last_contact_threshold: Duration,
     /// A server that is further behind than this many entries is not healthy.
     pub max_trailing_logs: u64,
@@ -134,7 +134,7 @@ mod tests {
     use konsul_api::text::hex;
 
     /// The bytes that this version writes. Every later version must be able to read them.
-    const WRITTEN: &str = "01070105fa0103c0030a027a6100027631";
+    const GOLDEN_HEX: &str = "01070105fa0103c0030a027a6100027631";
 
     fn config() -> AutopilotConfig {
         AutopilotConfig {
@@ -149,21 +149,21 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_survives_the_record_and_its_bytes_do_not_change() {
+    fn the_config_round_trips_and_its_encoding_is_stable() {
         let record = config().encode(7);
-        assert_eq!(hex(&record), WRITTEN);
+        assert_eq!(hex(&record), GOLDEN_HEX);
         let stored = StoredAutopilotConfig { config: config(), create_index: 7, modify_index: 9 };
         assert_eq!(StoredAutopilotConfig::decode(&record, 9), Ok(stored));
     }
 
     #[test]
-    fn the_first_write_is_the_creation() {
+    fn the_first_write_sets_the_create_index() {
         let stored = StoredAutopilotConfig::decode(&config().encode(0), 9).unwrap();
         assert_eq!((stored.create_index, stored.modify_index), (9, 9));
     }
 
     #[test]
-    fn a_record_of_another_version_or_with_more_behind_it_is_refused() {
+    fn a_record_of_another_version_or_with_trailing_bytes_is_refused() {
         let mut record = config().encode(0);
         record[0] = 2;
         assert!(StoredAutopilotConfig::decode(&record, 1).is_err());

@@ -35,7 +35,7 @@ fn alive(voters: &[Voter]) -> usize {
 
 /// Decides whether `voters` can do without the vote of `gone`. `fewest` is the minimum number of remaining voters that an operator has
 /// configured; 0: no limit.
-pub(super) fn without(voters: &[Voter], gone: u64, fewest: u64, force: bool) -> Result<(), Refusal> {
+pub(super) fn check_removal(voters: &[Voter], gone: u64, fewest: u64, force: bool) -> Result<(), Refusal> {
     let rest: Vec<Voter> = voters.iter().filter(|voter| voter.id != gone).cloned().collect();
     let name = voters.iter().find(|voter| voter.id == gone).map_or("the node", |voter| voter.name.as_str());
     let (left, answering, needed) = (rest.len(), alive(&rest), majority(rest.len()));
@@ -104,8 +104,8 @@ mod tests {
     use Verdict::{Forced, Never, Yes};
 
     fn verdict(pattern: &str, gone: u64, fewest: u64) -> Verdict {
-        let forced = without(&voters(pattern), gone, fewest, true).is_ok();
-        match without(&voters(pattern), gone, fewest, false) {
+        let forced = check_removal(&voters(pattern), gone, fewest, true).is_ok();
+        match check_removal(&voters(pattern), gone, fewest, false) {
             Ok(()) => Yes,
             Err(refusal) => {
                 assert_eq!(refusal.force_helps, forced, "{pattern} without {gone}: {}", refusal.why);
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_refusal_contains_the_numbers_and_the_next_step() {
-        let why = |pattern, gone, fewest| without(&voters(pattern), gone, fewest, false).unwrap_err().why;
+        let why = |pattern, gone, fewest| check_removal(&voters(pattern), gone, fewest, false).unwrap_err().why;
         assert_eq!(
             why("+++--", 1, 0),
             "without n1, 4 voters would be left, of which 2 answer but 3 have to: the cluster would stop. First start or \

@@ -20,10 +20,10 @@ use tokio::time::Instant;
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The leader counts on the vote of a member that answered within this time.
-const SILENT_MAX: Duration = Duration::from_secs(1);
+const SILENCE_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Interval at which the responses of members are checked.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A position in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct Position {
 
 /// One member as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MemberSeen {
+pub struct ObservedMember {
     pub peer: Peer,
     pub voter: bool,
     pub leader: bool,
@@ -45,9 +45,9 @@ pub struct MemberSeen {
     /// The last entry up to which its log is known to match the leader's.
     pub matched: Option<Position>,
     /// The time since it last answered this leader; zero for the leader itself.
-    pub silent: Option<Duration>,
+    pub silent_for: Option<Duration>,
     /// Whether it answered recently, so that the leader can count on its vote.
-    pub answers: bool,
+    pub is_responsive: bool,
     /// Whether its state differs from that of the others. Then it answers no clients and does not vote.
     pub fenced: bool,
     /// Whether it stores and applies entries in time.
@@ -56,14 +56,14 @@ pub struct MemberSeen {
 
 /// The membership and its members, at one point in time, as the leader sees them.
 #[derive(Debug, Clone)]
-pub struct Seen {
+pub struct LeaderView {
     pub term: u64,
     pub last_index: u64,
     /// Whether a change was begun and not finished.
     pub joint: bool,
     /// Whether the newest membership is committed.
-    pub settled: bool,
-    pub members: Vec<MemberSeen>,
+    pub is_committed: bool,
+    pub members: Vec<ObservedMember>,
     /// The log id of the membership, which a change is based on.
     log_id: Option<LogId>,
     /// The voters after an unfinished change is completed.
@@ -112,38 +112,38 @@ pub enum ChangeError {
     TimedOut { waited_ms: u64 },
 }
 
-impl Seen {
+impl LeaderView {
     /// Returns a settled membership, for tests.
-    pub fn of(term: u64, last_index: u64, members: Vec<MemberSeen>) -> Seen {
+    pub fn of(term: u64, last_index: u64, members: Vec<ObservedMember>) -> LeaderView {
         let voters = members.iter().filter(|member| member.voter).map(|member| member.peer.id).collect();
-        Seen { term, last_index, joint: false, settled: true, members, log_id: None, voters }
+        LeaderView { term, last_index, joint: false, is_committed: true, members, log_id: None, voters }
     }
 
     /// Returns the member with this id.
-    pub fn member(&self, id: u64) -> Option<&MemberSeen> {
+    pub fn member(&self, id: u64) -> Option<&ObservedMember> {
         self.members.iter().find(|member| member.peer.id == id)
     }
 }
 
 impl Membership {
     /// Whether this id was removed for good.
-    pub fn is_gone(&self, id: u64) -> Result<bool, StateError> {
-        self.replica.is_gone(id)
+    pub fn is_removed(&self, id: u64) -> Result<bool, StateError> {
+        self.replica.is_removed(id)
     }
 
     /// Returns a permit to decide on a change and make it. Only one permit exists at a time. `None` means that the node is stopping.
-    pub async fn change_turn(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
+    pub async fn change_permit(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
         self.changing.acquire().await.ok()
     }
 
     /// Returns the time after which a silent server counts as not answering: the threshold of the policy, but at least two leases. On a
     /// busy machine, a heartbeat may be late without a failure, and elections allow for that as well.
-    pub fn contact_max(&self, threshold: Duration) -> Duration {
+    pub fn silence_threshold(&self, threshold: Duration) -> Duration {
         threshold.max(self.replica.settings.lease * 2)
     }
 
     /// Returns the members as this leader sees them, or `None` if this node does not lead.
-    pub fn seen(&self) -> Result<Option<Seen>, StateError> {
+    pub fn leader_view(&self) -> Result<Option<LeaderView>, StateError> {
         let now = self.replica.raft.metrics().borrow_watched().clone();
         if now.state != ServerState::Leader || !self.replica.contact().is_leader {
             return Ok(None);
@@ -157,26 +157,27 @@ impl Membership {
             let leader = *id == now.id;
             let matched = if leader { now.last_applied } else { matched(&now, *id) };
             let heard = now.heartbeat.as_ref().and_then(|h| h.get(id)).copied().flatten();
-            let silent = if leader { Some(Duration::ZERO) } else { heard.map(|at| at.elapsed()) };
-            members.push(MemberSeen {
+            let silent_for = if leader { Some(Duration::ZERO) } else { heard.map(|at| at.elapsed()) };
+            members.push(ObservedMember {
                 peer: Peer { id: *id, info: info.clone() },
                 voter: membership.voter_ids().any(|voter| voter == *id),
                 leader,
                 stays_learner: learners.contains(id),
                 retired: view.is_retired(*id)?,
                 matched: matched.map(|at| Position { term: at.committed_leader_id().term, index: at.index }),
-                silent,
-                answers: silent.is_some_and(|silent| silent <= self.contact_max(SILENT_MAX)),
+                silent_for,
+                is_responsive: silent_for
+                    .is_some_and(|silent_for| silent_for <= self.silence_threshold(SILENCE_THRESHOLD)),
                 fenced: fenced.contains(id),
                 keeps_up: self.replica.progress_of(*id, matched.map(|at| at.index)).fault().is_none(),
             });
         }
         let joint = membership.get_joint_config();
-        Ok(Some(Seen {
+        Ok(Some(LeaderView {
             term: now.current_term,
             last_index: now.last_log_index.unwrap_or(0),
             joint: joint.len() > 1,
-            settled: *now.membership_config.log_id() <= now.local_committed,
+            is_committed: *now.membership_config.log_id() <= now.local_committed,
             members,
             log_id: *now.membership_config.log_id(),
             voters: joint.last().cloned().unwrap_or_default(),
@@ -191,25 +192,25 @@ impl Membership {
 
     /// Returns the members, and checks again which of them answer: a voter that died a moment ago must not be counted on when another voter
     /// loses its vote. Waits for the next heartbeat, or until it is clear which members missed it.
-    pub(super) async fn seen_afresh(&self) -> Result<Option<Seen>, StateError> {
-        let (started, longest) = (Instant::now(), self.contact_max(SILENT_MAX));
+    pub(super) async fn fresh_leader_view(&self) -> Result<Option<LeaderView>, StateError> {
+        let (started, longest) = (Instant::now(), self.silence_threshold(SILENCE_THRESHOLD));
         loop {
             let waited = started.elapsed();
-            let Some(mut seen) = self.seen()? else { return Ok(None) };
+            let Some(mut seen) = self.leader_view()? else { return Ok(None) };
             for member in &mut seen.members {
-                member.answers = member.leader || member.silent.is_some_and(|silent| silent < waited);
+                member.is_responsive = member.leader || member.silent_for.is_some_and(|silent| silent < waited);
             }
             // A member that lags gets the same time to catch up.
-            if waited >= longest || seen.members.iter().all(|member| member.answers && member.keeps_up) {
+            if waited >= longest || seen.members.iter().all(|member| member.is_responsive && member.keeps_up) {
                 return Ok(Some(seen));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Makes this change as the leader, if the membership is still the one that was seen. Ids that are removed are retired first: from then
     /// on every later leader removes them, and no member connects to them again.
-    pub async fn carry_out(&self, seen: &Seen, change: &Change) -> Result<(), ChangeError> {
+    pub async fn apply_change(&self, seen: &LeaderView, change: &Change) -> Result<(), ChangeError> {
         for gone in removed_by(change) {
             self.retire(gone).await?;
         }
@@ -222,7 +223,7 @@ impl Membership {
                 tracing::info!("the membership has changed");
                 Ok(())
             }
-            Ok(Err(error)) => Err(why_not(error)),
+            Ok(Err(error)) => Err(change_error(error)),
             Err(_) => Err(ChangeError::TimedOut { waited_ms: millis(CHANGE_TIMEOUT) }),
         }
     }
@@ -257,7 +258,7 @@ fn removed_by(change: &Change) -> Vec<u64> {
 }
 
 /// Translates a change for openraft. Also returns whether removed voters stay as learners.
-fn to_openraft(seen: &Seen, change: &Change) -> (ChangeMembers<u64, NodeInfo>, bool) {
+fn to_openraft(seen: &LeaderView, change: &Change) -> (ChangeMembers<u64, NodeInfo>, bool) {
     let voters = &seen.voters;
     let without = |gone: &BTreeSet<u64>| voters.difference(gone).copied().collect::<BTreeSet<u64>>();
     match change {
@@ -276,7 +277,7 @@ fn to_openraft(seen: &Seen, change: &Change) -> (ChangeMembers<u64, NodeInfo>, b
     }
 }
 
-pub(super) fn why_not(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ChangeError {
+pub(super) fn change_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ChangeError {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => ChangeError::NotLeader,
         RaftError::APIError(ClientWriteError::PreconditionFailed(_)) => ChangeError::Overtaken,

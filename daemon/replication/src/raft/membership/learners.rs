@@ -66,7 +66,7 @@ impl Membership {
     }
 
     /// Returns the record without retired ids.
-    fn living_learners(&self) -> Result<Learners, StateError> {
+    fn active_learners(&self) -> Result<Learners, StateError> {
         let view = self.replica.state().view()?;
         let mut learners = self.learners_in(&view)?;
         for id in learners.ids.clone() {
@@ -78,9 +78,9 @@ impl Membership {
     }
 
     /// Records whether the node `id` is meant to stay a learner. This also removes retired ids from the record.
-    pub(super) async fn keep_learner(&self, id: u64, stays: bool) -> Result<(), RecordError> {
+    pub(super) async fn set_stays_learner(&self, id: u64, stays: bool) -> Result<(), RecordError> {
         for _ in 0..TRIES {
-            let Learners { mut ids, index } = self.living_learners().map_err(|source| RecordError::State { source })?;
+            let Learners { mut ids, index } = self.active_learners().map_err(|source| RecordError::State { source })?;
             let as_wished = if stays { !ids.insert(id) } else { !ids.remove(&id) };
             if as_wished || self.write_record(KEY, &encode(&ids), index).await? {
                 return Ok(());
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_record_keeps_its_bytes() {
+    fn the_record_encoding_is_stable() {
         let ids = BTreeSet::from([3, 300]);
         let record = encode(&ids);
         assert_eq!(record, [1, 2, 3, 0xac, 2]);

@@ -19,11 +19,11 @@ mod voter_disks;
 
 pub use admit::AdmitError;
 pub use autopilot_config::{AutopilotConfig, StoredAutopilotConfig};
-pub use leader_changes::{Change, ChangeError, MemberSeen, Position, Seen};
+pub use leader_changes::{Change, ChangeError, LeaderView, ObservedMember, Position};
 pub use learners::RecordError;
 pub(super) use transfer::begin_transfer;
 pub use transfer::{LeaderFault, TransferError};
-pub(super) use voter_disks::examine_other;
+pub(super) use voter_disks::relay_report;
 pub use voter_disks::{MemberDisks, MemberFault};
 
 use super::proposer::Proposer;

@@ -7,7 +7,7 @@ use konsul_api::sync::lock;
 use std::time::Duration;
 
 /// Time limit for the leader's response with its report.
-const REPORT: Duration = Duration::from_secs(2);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Membership {
     /// Publishes the report that other members receive on request. Only the leader of this term calls this.
@@ -29,6 +29,6 @@ impl Membership {
             return Some(report);
         }
         let leader = self.replica.claimed_leader()?;
-        self.replica.ask(&leader, &Request::Report, REPORT).await.ok().map(|Report(report)| report)
+        self.replica.call(&leader, &Request::AutopilotReport, REPORT_TIMEOUT).await.ok().map(|Report(report)| report)
     }
 }

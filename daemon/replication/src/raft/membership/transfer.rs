@@ -3,10 +3,10 @@
 //! The disk of the leader determines whether the cluster accepts writes. So a voter whose disk is full or stalled is chosen last, and does
 //! not receive leadership on request while another voter has a better disk.
 
-use super::super::messages::{Answered, Refusal, Request, Transferring};
-use super::super::replica::{CallFailed, Peer, Replica, STALLED};
+use super::super::messages::{PeerResult, Refusal, Request, TransferStarted};
+use super::super::replica::{CallFailed, Peer, Replica, STALL_THRESHOLD};
 use super::Membership;
-use super::voter_disks::{Room, ask_second_hand, faster_heir, heirs, voter_count, voters};
+use super::voter_disks::{DiskCondition, faster_successor, probe_indirectly, successors, voter_count, voters};
 use konsul_api::number::majority;
 use konsul_api::time::millis;
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub enum TransferError {
 }
 
 /// The number of flushes that a transfer may take: those of the last entries, and those of the election.
-const FLUSHES: u32 = 8;
+const TRANSFER_FLUSHES: u32 = 8;
 /// The steps of a transfer that may need a new connection: its announcement, the vote, and the first heartbeat.
 const NETWORK_STEPS: u32 = 3;
 
@@ -66,7 +66,7 @@ impl Membership {
         let target = match to {
             Some(to) => Successor::Required(with_working_disk(&self.replica, voter(&self.replica, to, &from)?).await?),
             None => {
-                let best = heirs(&self.replica, &from).await.into_iter().next();
+                let best = successors(&self.replica, &from).await.into_iter().next();
                 Successor::Preferred(best.ok_or(TransferError::Alone)?.peer)
             }
         };
@@ -82,20 +82,20 @@ impl Membership {
 
     /// Transfers leadership if this leader has a fault, and another voter would do better. `None` means that there is no such fault, or no
     /// such voter.
-    pub async fn give_way(&self) -> Option<(LeaderFault, Result<Peer, TransferError>)> {
+    pub async fn step_down_if_faulty(&self) -> Option<(LeaderFault, Result<Peer, TransferError>)> {
         let from = self.replica.leader().filter(|_| self.replica.leads())?;
-        let by_disk = heir_with_better_disk(&self.replica, &from).await;
-        let (fault, heir) = by_disk.or_else(|| outpacing_heir(&self.replica))?;
+        let by_disk = successor_by_disk(&self.replica, &from).await;
+        let (fault, successor) = by_disk.or_else(|| outpacing_successor(&self.replica))?;
         if fault == LeaderFault::NoProgress {
-            self.replica.meter().note_handover(self.replica.clock.now());
+            self.replica.meter().record_handover(self.replica.clock.now());
         }
-        let moved = transfer(&self.replica, from, Successor::Preferred(heir)).await;
+        let moved = transfer(&self.replica, from, Successor::Preferred(successor)).await;
         Some((fault, moved.map(|(_, to, _)| to)))
     }
 
     /// Transfers leadership if this node leads and another voter can take over.
     pub async fn hand_over(&self) {
-        if !self.replica.leads() || self.replica.votes_alone() {
+        if !self.replica.leads() || self.replica.is_only_voter() {
             return;
         }
         match self.transfer_leadership(None).await {
@@ -109,7 +109,7 @@ impl Membership {
 
 /// Returns the successor of a leader that is stalled while a majority of the voters is clearly faster. If the successor lacks the entries
 /// that wait, the transfer only ends the heartbeats, and the voters hold an election.
-fn outpacing_heir(replica: &Replica) -> Option<(LeaderFault, Peer)> {
+fn outpacing_successor(replica: &Replica) -> Option<(LeaderFault, Peer)> {
     let own = Some(replica.progress()).filter(|own| own.is_stalled())?;
     let reports = replica.meter().members(replica.clock.now());
     let mut faster = replica.status().members;
@@ -117,41 +117,45 @@ fn outpacing_heir(replica: &Replica) -> Option<(LeaderFault, Peer)> {
     if faster.len() < majority(voter_count(replica)) {
         return None;
     }
-    let heir = faster.into_iter().min_by_key(|member| (!reports[&member.peer.id].has_space, member.lag))?;
+    let successor = faster.into_iter().min_by_key(|member| (!reports[&member.peer.id].has_space, member.lag))?;
     let fault = if replica.overdue_write().is_some() { LeaderFault::DiskStalled } else { LeaderFault::NoProgress };
-    Some((fault, heir.peer))
+    Some((fault, successor.peer))
 }
 
 /// Returns the successor of a leader whose disk is full, or has an overdue write. The first refuses writes, so that no entry waits, and the
 /// second does not have to wait until it is stalled.
-async fn heir_with_better_disk(replica: &Replica, from: &Peer) -> Option<(LeaderFault, Peer)> {
+async fn successor_by_disk(replica: &Replica, from: &Peer) -> Option<(LeaderFault, Peer)> {
     if replica.space.is_short() {
-        let best = heirs(replica, from).await.into_iter().next().filter(|heir| heir.room < Room::Full)?;
+        let best = successors(replica, from)
+            .await
+            .into_iter()
+            .next()
+            .filter(|successor| successor.condition < DiskCondition::Full)?;
         return Some((LeaderFault::DiskFull, best.peer));
     }
     let overdue = replica.overdue_write()?;
-    let mut heirs = heirs(replica, from).await;
-    if overdue >= STALLED {
-        ask_second_hand(replica, &mut heirs).await;
+    let mut heirs = successors(replica, from).await;
+    if overdue >= STALL_THRESHOLD {
+        probe_indirectly(replica, &mut heirs).await;
     }
-    let heir = faster_heir(&heirs, voter_count(replica), replica.overdue_write()?)?;
-    Some((LeaderFault::DiskStalled, heir.peer.clone()))
+    let successor = faster_successor(&heirs, voter_count(replica), replica.overdue_write()?)?;
+    Some((LeaderFault::DiskStalled, successor.peer.clone()))
 }
 
 async fn transfer(replica: &Replica, from: Peer, to: Successor) -> Result<(Peer, Peer, Duration), TransferError> {
     let started = Instant::now();
     let (Successor::Required(target) | Successor::Preferred(target)) = &to;
-    let wait = replica.settings.lease * 4 + replica.storage.log.patience().network_time() * NETWORK_STEPS;
+    let wait = replica.settings.lease * 4 + replica.storage.log.election_grace().network_time() * NETWORK_STEPS;
     let timed_out = || TransferError::TimedOut { to: target.info.name.clone(), waited_ms: millis(started.elapsed()) };
     let begun = if replica.leads() {
         begin_transfer(replica, target.id).await.map_err(CallFailed::Refused)
     } else {
-        replica.ask(&from, &Request::Transfer { to: target.id }, wait).await
+        replica.call(&from, &Request::Transfer { to: target.id }, wait).await
     };
     match begun {
-        Ok(Transferring) => {}
+        Ok(TransferStarted) => {}
         Err(CallFailed::Call(_) | CallFailed::Refused(_)) => return Err(TransferError::NoLeader),
-        Err(CallFailed::Answer(_)) => return Err(timed_out()),
+        Err(CallFailed::Decode(_)) => return Err(timed_out()),
     }
     let mut changes = replica.leadership.changes();
     let is_successor = |leader: &Peer| match &to {
@@ -164,7 +168,7 @@ async fn transfer(replica: &Replica, from: Peer, to: Successor) -> Result<(Peer,
         if let Some(leader) = leader.filter(is_successor) {
             return Ok((from, leader, started.elapsed()));
         }
-        let left = (wait + replica.disk().flush_time() * FLUSHES).saturating_sub(started.elapsed());
+        let left = (wait + replica.disk().flush_time() * TRANSFER_FLUSHES).saturating_sub(started.elapsed());
         if left.is_zero() {
             return Err(timed_out());
         }
@@ -175,13 +179,13 @@ async fn transfer(replica: &Replica, from: Peer, to: Successor) -> Result<(Peer,
 }
 
 /// Begins the transfer as the leader. From here on the lease proves nothing in this term, whether or not the transfer succeeds.
-pub(in crate::raft) async fn begin_transfer(replica: &Replica, to: u64) -> Answered<Transferring> {
+pub(in crate::raft) async fn begin_transfer(replica: &Replica, to: u64) -> PeerResult<TransferStarted> {
     if !replica.leads() {
         return Err(Refusal::NotLeader);
     }
     replica.leadership.transfer_begins();
     let begun = replica.raft.trigger().transfer_leader(to).await;
-    begun.map(|()| Transferring).map_err(|_stopped| Refusal::NotLeader)
+    begun.map(|()| TransferStarted).map_err(|_stopped| Refusal::NotLeader)
 }
 
 /// Finds the voter with this name or id.
@@ -202,13 +206,13 @@ fn voter(replica: &Replica, to: &str, from: &Peer) -> Result<Peer, TransferError
 /// Returns the same voter, unless it has a fault and another voter has none.
 async fn with_working_disk(replica: &Replica, target: Peer) -> Result<Peer, TransferError> {
     // The others are asked only if necessary, because one that is away delays the transfer.
-    let refusal = match voters(replica, |id| id == target.id).await.first().map(|voter| voter.room) {
-        Some(Room::Full) => |to, others| TransferError::Full { to, others },
-        Some(Room::Stalled) => |to, others| TransferError::Stalled { to, others },
-        Some(Room::Behind | Room::Silent) => |to, others| TransferError::Unfit { to, others },
-        Some(Room::Enough | Room::Unknown) | None => return Ok(target),
+    let refusal = match voters(replica, |id| id == target.id).await.first().map(|voter| voter.condition) {
+        Some(DiskCondition::Full) => |to, others| TransferError::Full { to, others },
+        Some(DiskCondition::Stalled) => |to, others| TransferError::Stalled { to, others },
+        Some(DiskCondition::Behind | DiskCondition::Silent) => |to, others| TransferError::Unfit { to, others },
+        Some(DiskCondition::Healthy | DiskCondition::Unknown) | None => return Ok(target),
     };
-    match heirs(replica, &target).await.into_iter().find(|voter| voter.room == Room::Enough) {
+    match successors(replica, &target).await.into_iter().find(|voter| voter.condition == DiskCondition::Healthy) {
         Some(other) => Err(refusal(target.info.name, other.peer.info.name)),
         None => Ok(target),
     }

@@ -1,8 +1,8 @@
 //! Asks the members about their disks, and decides which of them may lead, and whether the cluster as a whole lacks space.
 
-use super::super::messages::{Answered, DiskSpeed, EntryRefusal, Examined, Progress, Refusal, Request};
-use super::super::replica::{CallFailed, FASTER, MemberStatus, Peer, Replica, STALLED};
-use crate::raft_types::FLUSH_MAX;
+use super::super::messages::{DiskSpeed, EntryRefusal, MemberReport, PeerResult, Progress, Refusal, Request};
+use super::super::replica::{CallFailed, FASTER_FACTOR, MemberStatus, Peer, Replica, STALL_THRESHOLD};
+use crate::raft_types::FLUSH_TIME_MAX;
 use futures_util::future::join_all;
 use konsul_api::number::majority;
 use std::collections::BTreeMap;
@@ -11,14 +11,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Time limit for a member's response to a request of a client. A member that is gone must not delay the response for longer.
-const ANSWER: Duration = Duration::from_millis(300);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Pause between two requests of a node with a full disk about the disks of the others.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The condition of a member's disk, as it reports it. Members are chosen as leader in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Room {
-    Enough,
+pub(super) enum DiskCondition {
+    Healthy,
     /// The version of the member does not report it.
     Unknown,
     Full,
@@ -36,19 +36,19 @@ pub(super) struct MemberDisk {
     pub(super) peer: Peer,
     /// The number of entries behind the leader. A follower does not know it.
     lag: Option<u64>,
-    pub(super) room: Room,
+    pub(super) condition: DiskCondition,
     speed: Option<DiskSpeed>,
     progress: Option<Progress>,
 }
 
 impl MemberDisk {
-    fn learn(&mut self, has_room: Option<bool>, speed: Option<DiskSpeed>, progress: Option<Progress>) {
-        self.room = match has_room {
-            None => Room::Unknown,
-            Some(false) => Room::Full,
-            Some(true) if speed.as_ref().is_some_and(|speed| speed.stall.is_some()) => Room::Stalled,
-            Some(true) if progress.is_some_and(|progress| progress.is_stalled()) => Room::Behind,
-            Some(true) => Room::Enough,
+    fn update(&mut self, has_space: Option<bool>, speed: Option<DiskSpeed>, progress: Option<Progress>) {
+        self.condition = match has_space {
+            None => DiskCondition::Unknown,
+            Some(false) => DiskCondition::Full,
+            Some(true) if speed.as_ref().is_some_and(|speed| speed.stall.is_some()) => DiskCondition::Stalled,
+            Some(true) if progress.is_some_and(|progress| progress.is_stalled()) => DiskCondition::Behind,
+            Some(true) => DiskCondition::Healthy,
         };
         self.speed = speed;
         self.progress = progress;
@@ -56,15 +56,15 @@ impl MemberDisk {
 
     fn report(self) -> Option<MemberFault> {
         let refusal = self.progress.and_then(|progress| progress.refusal);
-        match self.room {
-            Room::Full if refusal == Some(EntryRefusal::DiskReadOnly) => Some(MemberFault::DiskReadOnly),
-            Room::Full => Some(MemberFault::DiskFull),
-            Room::Stalled => self.speed?.stall.map(MemberFault::DiskStalled),
-            Room::Behind => self.progress.map(MemberFault::NoProgress),
-            Room::Enough => {
+        match self.condition {
+            DiskCondition::Full if refusal == Some(EntryRefusal::DiskReadOnly) => Some(MemberFault::DiskReadOnly),
+            DiskCondition::Full => Some(MemberFault::DiskFull),
+            DiskCondition::Stalled => self.speed?.stall.map(MemberFault::DiskStalled),
+            DiskCondition::Behind => self.progress.map(MemberFault::NoProgress),
+            DiskCondition::Healthy => {
                 Some(self.progress?.handovers).filter(|count| *count > 1).map(MemberFault::RepeatedHandovers)
             }
-            Room::Unknown | Room::Silent => None,
+            DiskCondition::Unknown | DiskCondition::Silent => None,
         }
     }
 
@@ -72,10 +72,10 @@ impl MemberDisk {
     /// all disks are slow. It returns to a disk that was slow a moment ago only if that of the leader is stalled, and not merely overdue.
     fn is_faster(&self, stalled: Duration) -> bool {
         match &self.speed {
-            Some(speed) if stalled >= STALLED => speed.slowest_now.saturating_mul(FASTER) <= stalled,
-            Some(speed) => speed.slowest.saturating_mul(FASTER) <= stalled,
+            Some(speed) if stalled >= STALL_THRESHOLD => speed.slowest_now.saturating_mul(FASTER_FACTOR) <= stalled,
+            Some(speed) => speed.slowest.saturating_mul(FASTER_FACTOR) <= stalled,
             // An earlier release does not report its speed. It has flushed entries that the leader could not flush for a long time.
-            None => self.room != Room::Silent && self.lag == Some(0) && stalled >= FLUSH_MAX,
+            None => self.condition != DiskCondition::Silent && self.lag == Some(0) && stalled >= FLUSH_TIME_MAX,
         }
     }
 }
@@ -99,24 +99,24 @@ pub enum MemberFault {
 pub struct MemberDisks {
     replica: Arc<Replica>,
     /// Whether the disk of this node is full, but the cluster has space.
-    is_room_elsewhere: Arc<AtomicBool>,
+    has_space_elsewhere: Arc<AtomicBool>,
 }
 
 impl MemberDisks {
     pub(in crate::raft) fn new(replica: Arc<Replica>) -> MemberDisks {
-        MemberDisks { replica, is_room_elsewhere: Arc::default() }
+        MemberDisks { replica, has_space_elsewhere: Arc::default() }
     }
 
     /// Returns the members that report a fault, by name. This works on every node.
     pub async fn reports(&self) -> BTreeMap<String, MemberFault> {
         let members = self.replica.status().members;
-        let disks = join_all(members.into_iter().map(|member| disk_of(&self.replica, member, ANSWER))).await;
+        let disks = join_all(members.into_iter().map(|member| disk_of(&self.replica, member, RESPONSE_TIMEOUT))).await;
         disks.into_iter().filter_map(|disk| Some((disk.peer.info.name.clone(), disk.report()?))).collect()
     }
 
     /// Returns the fault that one member reports.
     pub async fn report_of(&self, member: MemberStatus) -> Option<MemberFault> {
-        disk_of(&self.replica, member, ANSWER).await.report()
+        disk_of(&self.replica, member, RESPONSE_TIMEOUT).await.report()
     }
 
     /// Returns the description of a state that has reached its size limit. That is the same on every node.
@@ -133,18 +133,18 @@ impl MemberDisks {
     }
 
     /// Whether the cluster has space for old values, which the history of keys would keep, as far as this node knows.
-    pub fn has_room_for_history(&self) -> bool {
+    pub fn has_history_space(&self) -> bool {
         let space = &self.replica.space;
-        space.has_room_for_history() || (space.is_short() && self.is_room_elsewhere.load(Ordering::Relaxed))
+        space.has_history_space() || (space.is_short() && self.has_space_elsewhere.load(Ordering::Relaxed))
     }
 
     /// Checks whether another voter has space while the disk of this node is full, until the node stops.
-    pub(in crate::raft) async fn watch_room(self) {
+    pub(in crate::raft) async fn watch_space(self) {
         let look = async {
             loop {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 let is_elsewhere = self.replica.space.is_short() && !self.lacks_space().await;
-                self.is_room_elsewhere.store(is_elsewhere, Ordering::Relaxed);
+                self.has_space_elsewhere.store(is_elsewhere, Ordering::Relaxed);
             }
         };
         self.replica.tasks.stop.run_until_cancelled(look).await;
@@ -156,7 +156,7 @@ pub(super) fn voter_count(replica: &Replica) -> usize {
 }
 
 /// Returns the voters that can lead instead of this one, best first.
-pub(super) async fn heirs(replica: &Replica, of: &Peer) -> Vec<MemberDisk> {
+pub(super) async fn successors(replica: &Replica, of: &Peer) -> Vec<MemberDisk> {
     voters(replica, |id| id != of.id).await
 }
 
@@ -164,34 +164,38 @@ pub(super) async fn heirs(replica: &Replica, of: &Peer) -> Vec<MemberDisk> {
 pub(super) async fn voters(replica: &Replica, is_asked: impl Fn(u64) -> bool) -> Vec<MemberDisk> {
     let fenced = replica.participation.fenced_members();
     let may = |m: &MemberStatus| m.voter && is_asked(m.peer.id) && !fenced.contains(&m.peer.id);
-    let asked = replica.status().members.into_iter().filter(may);
-    let limit = replica.settings.lease + replica.storage.log.patience().network_time();
-    let mut disks = join_all(asked.map(|member| disk_of(replica, member, limit))).await;
-    disks.sort_by_key(|disk| (disk.room, disk.lag.unwrap_or(u64::MAX), disk.peer.id));
+    let requested = replica.status().members.into_iter().filter(may);
+    let limit = replica.settings.lease + replica.storage.log.election_grace().network_time();
+    let mut disks = join_all(requested.map(|member| disk_of(replica, member, limit))).await;
+    disks.sort_by_key(|disk| (disk.condition, disk.lag.unwrap_or(u64::MAX), disk.peer.id));
     disks
 }
 
 async fn disk_of(replica: &Replica, member: MemberStatus, limit: Duration) -> MemberDisk {
     let MemberStatus { peer, lag, progress, .. } = member;
-    let mut disk = MemberDisk { peer, lag, room: Room::Silent, speed: None, progress: None };
+    let mut disk = MemberDisk { peer, lag, condition: DiskCondition::Silent, speed: None, progress: None };
     if disk.peer.id == replica.identity.node_id {
-        disk.learn(Some(replica.space.disk_full().is_none()), Some(replica.disk().speed()), Some(replica.progress()));
+        disk.update(Some(replica.space.disk_full().is_none()), Some(replica.disk().speed()), Some(replica.progress()));
         return disk;
     }
-    match replica.ask::<Examined>(&disk.peer, &Request::Examine, limit).await {
-        Ok(examined) => disk.learn(examined.has_room, examined.speed, examined.progress.or(progress)),
-        Err(CallFailed::Refused(_)) => disk.room = Room::Unknown,
-        Err(CallFailed::Call(_) | CallFailed::Answer(_)) => {}
+    match replica.call::<MemberReport>(&disk.peer, &Request::MemberReport, limit).await {
+        Ok(examined) => disk.update(examined.has_space, examined.speed, examined.progress.or(progress)),
+        Err(CallFailed::Refused(_)) => disk.condition = DiskCondition::Unknown,
+        Err(CallFailed::Call(_) | CallFailed::Decode(_)) => {}
     }
     disk
 }
 
 /// Asks the best of these voters about the silent ones. It can win an election with voters that this leader does not reach.
-pub(super) async fn ask_second_hand(replica: &Replica, heirs: &mut [MemberDisk]) {
-    let Some((best, others)) = heirs.split_first_mut().filter(|(best, _)| best.room == Room::Enough) else { return };
-    for silent in others.iter_mut().filter(|heir| heir.room == Room::Silent) {
-        let request = Request::ExamineOther { id: silent.peer.id };
-        if let Ok(examined) = replica.ask::<Examined>(&best.peer, &request, replica.settings.lease * 2).await {
+pub(super) async fn probe_indirectly(replica: &Replica, successors: &mut [MemberDisk]) {
+    let Some((best, others)) =
+        successors.split_first_mut().filter(|(best, _)| best.condition == DiskCondition::Healthy)
+    else {
+        return;
+    };
+    for silent in others.iter_mut().filter(|successor| successor.condition == DiskCondition::Silent) {
+        let request = Request::RelayReport { id: silent.peer.id };
+        if let Ok(examined) = replica.call::<MemberReport>(&best.peer, &request, replica.settings.lease * 2).await {
             // It stays silent for this leader, so it is not chosen as the successor.
             silent.speed = examined.speed;
         }
@@ -199,38 +203,42 @@ pub(super) async fn ask_second_hand(replica: &Replica, heirs: &mut [MemberDisk])
 }
 
 /// Fetches the report of a member for a leader that does not reach it.
-pub(in crate::raft) async fn examine_other(replica: &Replica, id: u64) -> Answered<Examined> {
+pub(in crate::raft) async fn relay_report(replica: &Replica, id: u64) -> PeerResult<MemberReport> {
     let peer = replica.peer(id).ok_or_else(|| Refusal::Unreadable(format!("there is no member {id}")))?;
-    let examined = replica.ask(&peer, &Request::Examine, replica.settings.lease).await;
+    let examined = replica.call(&peer, &Request::MemberReport, replica.settings.lease).await;
     examined.map_err(|error| Refusal::Unreadable(error.to_string()))
 }
 
 /// Returns the successor of a leader whose disk has been stalled for this time. There is none unless the faster voters are a majority:
 /// otherwise the election, and every write after it, would wait for a stalled disk as well.
-pub(super) fn faster_heir(heirs: &[MemberDisk], voter_count: usize, stalled: Duration) -> Option<&MemberDisk> {
-    let mut faster = heirs.iter().filter(|heir| heir.is_faster(stalled));
+pub(super) fn faster_successor(
+    successors: &[MemberDisk],
+    voter_count: usize,
+    stalled: Duration,
+) -> Option<&MemberDisk> {
+    let mut faster = successors.iter().filter(|successor| successor.is_faster(stalled));
     let is_majority = faster.clone().count() >= majority(voter_count);
-    faster.find(|heir| is_majority && heir.room < Room::Full)
+    faster.find(|successor| is_majority && successor.condition < DiskCondition::Full)
 }
 
 /// Whether every voter reports that it has no space. One that does not answer may have space, and an emptied history does not come back.
 fn are_full(voters: &[MemberDisk]) -> bool {
-    !voters.is_empty() && voters.iter().all(|voter| voter.room == Room::Full)
+    !voters.is_empty() && voters.iter().all(|voter| voter.condition == DiskCondition::Full)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Room::{Enough, Full, Silent, Stalled, Unknown};
+    use super::DiskCondition::{Full, Healthy, Silent, Stalled, Unknown};
     use super::*;
     use crate::raft_types::NodeInfo;
 
     /// Describes the nodes 2 and following by their space and their slowest write in milliseconds.
-    fn disks(reports: &[(Room, Option<u64>)]) -> Vec<MemberDisk> {
-        let disk = |(id, (room, slowest_ms)): (u64, &(Room, Option<u64>))| MemberDisk {
+    fn disks(reports: &[(DiskCondition, Option<u64>)]) -> Vec<MemberDisk> {
+        let disk = |(id, (condition, slowest_ms)): (u64, &(DiskCondition, Option<u64>))| MemberDisk {
             progress: None,
             peer: Peer { id, info: NodeInfo::default() },
             lag: Some(0),
-            room: *room,
+            condition: *condition,
             speed: slowest_ms.map(Duration::from_millis).map(|slowest| DiskSpeed {
                 slowest,
                 slowest_now: slowest,
@@ -242,8 +250,8 @@ mod tests {
 
     #[test]
     fn a_stalled_leader_hands_over_only_to_a_majority_of_clearly_faster_disks() {
-        let (fast, slow, old) = ((Enough, Some(5)), (Enough, Some(2_000)), (Enough, None));
-        for (what, heirs, stalled_s, expected) in [
+        let (fast, slow, old) = ((Healthy, Some(5)), (Healthy, Some(2_000)), (Healthy, None));
+        for (what, successors, stalled_s, expected) in [
             ("the others are fast", vec![fast, fast], 3, Some(2)),
             ("all are slow", vec![slow, slow], 3, None),
             ("the others are slow, but this one is frozen", vec![slow, slow], 8, Some(2)),
@@ -255,18 +263,18 @@ mod tests {
             ("earlier releases may be as slow", vec![old, old], 3, None),
             ("earlier releases have kept up for long", vec![old, old], 5, Some(2)),
         ] {
-            let heirs = disks(&heirs);
-            let heir = faster_heir(&heirs, heirs.len() + 1, Duration::from_secs(stalled_s));
-            assert_eq!(heir.map(|heir| heir.peer.id), expected, "{what}");
+            let successors = disks(&successors);
+            let successor = faster_successor(&successors, successors.len() + 1, Duration::from_secs(stalled_s));
+            assert_eq!(successor.map(|successor| successor.peer.id), expected, "{what}");
         }
     }
 
     #[test]
     fn a_disk_that_has_recovered_takes_over_from_a_stalled_leader_but_not_from_an_overdue_one() {
-        let mut heirs = disks(&[(Enough, Some(5)); 2]);
-        heirs[0].speed.as_mut().unwrap().slowest = Duration::from_secs(20);
-        let has_heir = |stalled_s| faster_heir(&heirs, 3, Duration::from_secs(stalled_s)).is_some();
-        assert_eq!([1, 3].map(has_heir), [false, true]);
+        let mut successors = disks(&[(Healthy, Some(5)); 2]);
+        successors[0].speed.as_mut().unwrap().slowest = Duration::from_secs(20);
+        let has_successor = |stalled_s| faster_successor(&successors, 3, Duration::from_secs(stalled_s)).is_some();
+        assert_eq!([1, 3].map(has_successor), [false, true]);
     }
 
     #[test]
@@ -275,12 +283,12 @@ mod tests {
             (vec![Full], true),
             (vec![Full, Full, Full], true),
             (vec![Full, Full, Silent], false),
-            (vec![Full, Enough, Enough], false),
-            (vec![Full, Full, Enough], false),
+            (vec![Full, Healthy, Healthy], false),
+            (vec![Full, Full, Healthy], false),
             (vec![Full, Full, Unknown], false),
             (vec![Full, Silent, Silent], false),
         ] {
-            let voters = disks(&rooms.iter().map(|room| (*room, None)).collect::<Vec<_>>());
+            let voters = disks(&rooms.iter().map(|condition| (*condition, None)).collect::<Vec<_>>());
             assert_eq!(are_full(&voters), expected, "{rooms:?}");
         }
     }

@@ -1,23 +1,23 @@
 //! The reports of members about their states and programs, and the messages with the result of a comparison of states.
 
 use super::progress::Progress;
-use crate::storage::Taken;
+use crate::storage::IndexedDigest;
 use konsul_api::time::millis;
 use konsul_state::{DecodeError, Digest, Index, Reader, Writer};
 use std::time::Duration;
 
 /// The report of a member about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Examined {
+pub struct MemberReport {
     /// The version of its binary.
-    pub program: String,
+    pub binary_version: String,
     /// The oldest and the newest cluster version that its binary supports.
     pub versions: (u32, u32),
     /// The digest at the newest check point that it applied since its start.
-    pub taken: Option<Taken>,
-    pub standing: FenceStatus,
+    pub digest: Option<IndexedDigest>,
+    pub fence: FenceStatus,
     /// Whether its disk has space for more data; `None` for an earlier release, which does not report it.
-    pub has_room: Option<bool>,
+    pub has_space: Option<bool>,
     /// The speed of its disk; `None` for an earlier release.
     pub speed: Option<DiskSpeed>,
     /// `None` for versions before 0.5.0.
@@ -39,19 +39,19 @@ pub struct DiskSpeed {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FenceStatus {
     /// It is the same, as far as is known.
-    Sound,
+    Unfenced,
     /// It differs, so the node is fenced.
     Fenced,
     /// The node is fenced and was restarted since. It asks whether it still has to be fenced.
-    Asks,
+    WantsRecheck,
 }
 
 /// The digest that a majority of the voters holds at a check point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::raft) struct Verdict {
-    pub(in crate::raft) at: Taken,
+    pub(in crate::raft) check_point: IndexedDigest,
     /// The number of voters that hold this digest.
-    pub(in crate::raft) agree: u64,
+    pub(in crate::raft) agreeing: u64,
     /// The number of all voters.
     pub(in crate::raft) voters: u64,
 }
@@ -65,7 +65,7 @@ pub struct Comparison {
     pub at_ms: u64,
     /// The digest that a majority of the voters holds; `None` if no digest has a majority.
     pub agreed: Option<Digest>,
-    pub members: Vec<Compared>,
+    pub members: Vec<MemberDigest>,
 }
 
 /// The reason why the states were not compared.
@@ -74,7 +74,7 @@ pub(in crate::raft) struct NotCompared(pub(in crate::raft) String);
 
 /// The result of a comparison for one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Compared {
+pub struct MemberDigest {
     pub id: u64,
     pub name: String,
     pub voter: bool,
@@ -84,13 +84,13 @@ pub struct Compared {
     pub fenced: bool,
 }
 
-fn put_taken(out: &mut Writer, taken: &Taken) {
+fn put_digest(out: &mut Writer, taken: &IndexedDigest) {
     out.u64(taken.index.get());
     out.raw(&taken.digest.0);
 }
 
-fn taken(from: &mut Reader<'_>) -> Result<Taken, DecodeError> {
-    Ok(Taken { index: Index::new(from.u64("check point")?), digest: Digest(from.array("digest")?) })
+fn read_digest(from: &mut Reader<'_>) -> Result<IndexedDigest, DecodeError> {
+    Ok(IndexedDigest { index: Index::new(from.u64("check point")?), digest: Digest(from.array("digest")?) })
 }
 
 fn optional<T>(
@@ -104,50 +104,50 @@ fn optional<T>(
 impl FenceStatus {
     fn byte(self) -> u8 {
         match self {
-            FenceStatus::Sound => 0,
+            FenceStatus::Unfenced => 0,
             FenceStatus::Fenced => 1,
-            FenceStatus::Asks => 2,
+            FenceStatus::WantsRecheck => 2,
         }
     }
 
     fn from_byte(byte: u8) -> Result<FenceStatus, DecodeError> {
         Ok(match byte {
-            0 => FenceStatus::Sound,
+            0 => FenceStatus::Unfenced,
             1 => FenceStatus::Fenced,
-            2 => FenceStatus::Asks,
+            2 => FenceStatus::WantsRecheck,
             found => return Err(DecodeError::Unknown { what: "soundness", found: found.into(), known: 2 }),
         })
     }
 
     pub fn is_fenced(self) -> bool {
         match self {
-            FenceStatus::Sound => false,
-            FenceStatus::Fenced | FenceStatus::Asks => true,
+            FenceStatus::Unfenced => false,
+            FenceStatus::Fenced | FenceStatus::WantsRecheck => true,
         }
     }
 }
 
-impl Examined {
+impl MemberReport {
     pub(super) fn put(&self, out: &mut Writer) {
-        out.str(&self.program);
+        out.str(&self.binary_version);
         out.u64(u64::from(self.versions.0));
         out.u64(u64::from(self.versions.1));
-        out.bool(self.taken.is_some());
-        self.taken.iter().for_each(|at| put_taken(out, at));
-        out.u8(self.standing.byte());
-        self.has_room.into_iter().for_each(|has_room| out.bool(has_room));
+        out.bool(self.digest.is_some());
+        self.digest.iter().for_each(|at| put_digest(out, at));
+        out.u8(self.fence.byte());
+        self.has_space.into_iter().for_each(|has_room| out.bool(has_room));
         self.speed.iter().for_each(|speed| speed.put(out));
         self.progress.iter().for_each(|progress| progress.put(out));
     }
 
     /// Reads the known fields. Any further fields belong to a newer version and are ignored.
-    pub(super) fn read(from: &mut Reader<'_>) -> Result<Examined, DecodeError> {
-        Ok(Examined {
-            program: from.str("binary version")?.to_owned(),
+    pub(super) fn read(from: &mut Reader<'_>) -> Result<MemberReport, DecodeError> {
+        Ok(MemberReport {
+            binary_version: from.str("binary version")?.to_owned(),
             versions: (from.u32("oldest cluster version")?, from.u32("newest cluster version")?),
-            taken: optional(from, "digest", taken)?,
-            standing: FenceStatus::from_byte(from.u8("soundness")?)?,
-            has_room: if from.rest().is_empty() { None } else { Some(from.bool("free disk space")?) },
+            digest: optional(from, "digest", read_digest)?,
+            fence: FenceStatus::from_byte(from.u8("soundness")?)?,
+            has_space: if from.rest().is_empty() { None } else { Some(from.bool("free disk space")?) },
             speed: if from.rest().is_empty() { None } else { Some(DiskSpeed::read(from)?) },
             progress: if from.rest().is_empty() { None } else { Some(Progress::read(from)?) },
         })
@@ -173,13 +173,17 @@ impl DiskSpeed {
 
 impl Verdict {
     pub(super) fn put(&self, out: &mut Writer) {
-        put_taken(out, &self.at);
-        out.u64(self.agree);
+        put_digest(out, &self.check_point);
+        out.u64(self.agreeing);
         out.u64(self.voters);
     }
 
     pub(super) fn read(from: &mut Reader<'_>) -> Result<Verdict, DecodeError> {
-        Ok(Verdict { at: taken(from)?, agree: from.u64("voters that agree")?, voters: from.u64("voters")? })
+        Ok(Verdict {
+            check_point: read_digest(from)?,
+            agreeing: from.u64("voters that agree")?,
+            voters: from.u64("voters")?,
+        })
     }
 }
 
@@ -192,7 +196,7 @@ impl Comparison {
     }
 
     /// Returns the members whose state differs from that of the majority.
-    pub fn deviating(&self) -> impl Iterator<Item = &Compared> {
+    pub fn deviating(&self) -> impl Iterator<Item = &MemberDigest> {
         let agreed = self.agreed;
         self.members.iter().filter(move |member| match (&member.digest, agreed) {
             (Ok(digest), Some(agreed)) => *digest != agreed,
@@ -224,16 +228,16 @@ impl Comparison {
             index: Index::new(from.u64("check point")?),
             at_ms: from.u64("time")?,
             agreed: optional(from, "agreement", |from| from.array("digest").map(Digest))?,
-            members: from.list("members", compared)?,
+            members: from.list("members", read_member_digest)?,
         })
     }
 }
 
-fn compared(from: &mut Reader<'_>) -> Result<Compared, DecodeError> {
+fn read_member_digest(from: &mut Reader<'_>) -> Result<MemberDigest, DecodeError> {
     let (id, name, voter) = (from.u64("node id")?, from.str("node name")?.to_owned(), from.bool("voter")?);
     let digest = match from.bool("digest known")? {
         true => Ok(Digest(from.array("digest")?)),
         false => Err(from.str("reason")?.to_owned()),
     };
-    Ok(Compared { id, name, voter, digest, fenced: from.bool("fenced")? })
+    Ok(MemberDigest { id, name, voter, digest, fenced: from.bool("fenced")? })
 }

@@ -28,10 +28,10 @@ pub struct MembershipRequest {
 
 /// The result of a request that was fulfilled.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MembershipDone {
+pub struct MembershipOutcome {
     pub id: u64,
     pub name: String,
-    pub done: Done,
+    pub done: Completion,
     /// The number of voters after the change.
     pub voters: u64,
     /// The number of voters that may fail.
@@ -40,7 +40,7 @@ pub struct MembershipDone {
 
 /// Whether the requested state is reached, and when.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Done {
+pub enum Completion {
     Now,
     /// The state was already as requested.
     Already,
@@ -65,12 +65,12 @@ pub enum MembershipError {
 
 /// The status of a node, as seen by the member that it announces itself to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum MemberStanding {
     Member,
     /// The node is not in the membership that the answering node knows. That one may be behind.
-    Stranger,
+    Unknown,
     /// The node was removed for good.
-    Gone,
+    Removed,
     /// The node is a member, but another process with its identity was there first.
     Duplicate,
 }
@@ -80,27 +80,27 @@ pub enum Standing {
 pub(in crate::raft) struct ProcessId(pub(in crate::raft) u64);
 
 impl ProcessId {
-    pub(in crate::raft) fn draw() -> ProcessId {
+    pub(in crate::raft) fn random() -> ProcessId {
         ProcessId(rand::random_range(1..=u64::MAX))
     }
 }
 
-impl Standing {
+impl MemberStanding {
     pub(super) fn byte(self) -> u8 {
         match self {
-            Standing::Member => 0,
-            Standing::Stranger => 1,
-            Standing::Gone => 2,
-            Standing::Duplicate => 3,
+            MemberStanding::Member => 0,
+            MemberStanding::Unknown => 1,
+            MemberStanding::Removed => 2,
+            MemberStanding::Duplicate => 3,
         }
     }
 
-    pub(super) fn of_byte(byte: u8) -> Result<Standing, DecodeError> {
+    pub(super) fn from_byte(byte: u8) -> Result<MemberStanding, DecodeError> {
         Ok(match byte {
-            0 => Standing::Member,
-            1 => Standing::Stranger,
-            2 => Standing::Gone,
-            3 => Standing::Duplicate,
+            0 => MemberStanding::Member,
+            1 => MemberStanding::Unknown,
+            2 => MemberStanding::Removed,
+            3 => MemberStanding::Duplicate,
             found => return Err(unknown("standing", found, 3)),
         })
     }
@@ -128,13 +128,13 @@ pub(super) fn request(from: &mut Reader<'_>) -> Result<MembershipRequest, Decode
     Ok(MembershipRequest { op, node: from.str("node")?.to_owned(), force: from.bool("force")? })
 }
 
-pub(super) fn put_done(out: &mut Writer, done: &MembershipDone) {
+pub(super) fn put_outcome(out: &mut Writer, done: &MembershipOutcome) {
     out.u64(done.id);
     out.str(&done.name);
     match &done.done {
-        Done::Now => out.u8(0),
-        Done::Already => out.u8(1),
-        Done::Later(why) => {
+        Completion::Now => out.u8(0),
+        Completion::Already => out.u8(1),
+        Completion::Later(why) => {
             out.u8(2);
             out.str(why);
         }
@@ -143,15 +143,15 @@ pub(super) fn put_done(out: &mut Writer, done: &MembershipDone) {
     out.u64(done.tolerance);
 }
 
-pub(super) fn done(from: &mut Reader<'_>) -> Result<MembershipDone, DecodeError> {
+pub(super) fn read_outcome(from: &mut Reader<'_>) -> Result<MembershipOutcome, DecodeError> {
     let (id, name) = (from.u64("node id")?, from.str("node name")?.to_owned());
     let done = match from.u8("how it was done")? {
-        0 => Done::Now,
-        1 => Done::Already,
-        2 => Done::Later(from.str("reason")?.to_owned()),
+        0 => Completion::Now,
+        1 => Completion::Already,
+        2 => Completion::Later(from.str("reason")?.to_owned()),
         found => return Err(unknown("how it was done", found, 2)),
     };
-    Ok(MembershipDone { id, name, done, voters: from.u64("voters")?, tolerance: from.u64("tolerance")? })
+    Ok(MembershipOutcome { id, name, done, voters: from.u64("voters")?, tolerance: from.u64("tolerance")? })
 }
 
 pub(super) fn put_membership_error(out: &mut Writer, error: &MembershipError) {

@@ -1,32 +1,32 @@
 //! The requests between members. For example, a follower forwards a client's write to the leader, or asks it for a read index.
 //!
-//! Every message begins with a version and its kind. Each request has a response type of its own, see `answer`. The errors are our own
+//! Every message begins with a version and its kind. Each request has a response type of its own, see `response`. The errors are our own
 //! types, never openraft's.
 
-mod answer;
 mod comparison;
 mod membership;
 mod progress;
 mod proposal;
+mod response;
 
-pub(super) use answer::{
-    Addresses, Answer, Answered, Fenced, LastVote, MemberAnswer, Refusal, Report, SessionRenewed, SessionTimes,
-    Transferring,
-};
-pub use comparison::{Compared, Comparison, DiskSpeed, Examined, FenceStatus};
+pub use comparison::{Comparison, DiskSpeed, FenceStatus, MemberDigest, MemberReport};
 pub(super) use comparison::{NotCompared, Verdict};
 pub(super) use membership::ProcessId;
-pub use membership::{Done, MembershipDone, MembershipError, MembershipOp, MembershipRequest, Standing};
+pub use membership::{Completion, MemberStanding, MembershipError, MembershipOp, MembershipOutcome, MembershipRequest};
 pub use progress::{EntryRefusal, Progress};
 pub use proposal::{Committed, NotCommitted};
+pub(super) use response::{
+    Addresses, Fenced, LastVote, PeerResponse, PeerResult, Refusal, Report, ServiceResponse, SessionRenewed,
+    SessionTimes, TransferStarted,
+};
 
 use super::consistency::Consistency;
 use crate::peer::DiskState;
 use crate::raft_types::{LeaderId, NodeInfo};
 use crate::storage::codec;
 use crate::telemetry::trace::Parent;
-use answer::{put_voted, voted};
 use konsul_state::{DecodeError, Reader, Writer};
+use response::{put_voted, voted};
 
 const VERSION: u8 = 1;
 
@@ -51,17 +51,17 @@ pub(super) enum Request<'a> {
     /// the process.
     Greet { info: NodeInfo, process: Option<ProcessId> },
     /// Asks for the last report of the leader's autopilot.
-    Report,
+    AutopilotReport,
     /// Asks a node for the report about its state and its binary.
-    Examine,
+    MemberReport,
     /// Asks a node to fetch that report from another member. Versions before 0.5.0 answer [`Refusal::Unreadable`].
-    ExamineOther { id: u64 },
+    RelayReport { id: u64 },
     /// Sends the digest that a majority of the voters holds at a check point.
-    Judge { verdict: Verdict },
+    Verdict { verdict: Verdict },
     /// Compares the states of all members now.
     Compare,
     /// Asks for the leader that the node last voted for. Earlier releases answer [`Refusal::Unreadable`].
-    Voted,
+    LastVote,
     /// Asks for the process number of the node. Earlier releases answer [`Refusal::Unreadable`].
     Process,
     /// Sends the leader's knowledge of the disk of each member. Earlier releases answer [`Refusal::Unreadable`].
@@ -71,7 +71,7 @@ pub(super) enum Request<'a> {
     /// Asks for the remaining time of these sessions if they are not renewed.
     SessionTimes { sessions: Vec<[u8; 16]> },
     /// Asks the leader for the index of the newest revocation of permissions. Earlier releases answer [`Refusal::Unreadable`].
-    RightsTaken,
+    RevocationIndex,
     /// Asks for the addresses at which the node connects to the other members. Earlier releases answer [`Refusal::Unreadable`].
     Addresses,
     /// Carries a request for the [`super::MemberService`], which is not about consensus.
@@ -87,7 +87,7 @@ fn version(from: &mut Reader<'_>) -> Result<(), DecodeError> {
 
 impl<'a> Request<'a> {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut out = begun();
+        let mut out = versioned_writer();
         match self {
             Request::Propose { command } => {
                 out.u8(0);
@@ -119,14 +119,14 @@ impl<'a> Request<'a> {
                     out.u64(process.0);
                 }
             }
-            Request::Report => out.u8(18),
-            Request::Examine => out.u8(19),
-            Request::Judge { verdict } => {
+            Request::AutopilotReport => out.u8(18),
+            Request::MemberReport => out.u8(19),
+            Request::Verdict { verdict } => {
                 out.u8(20);
                 verdict.put(&mut out);
             }
             Request::Compare => out.u8(21),
-            Request::Voted => out.u8(22),
+            Request::LastVote => out.u8(22),
             Request::Process => out.u8(23),
             Request::Disks { seen } => put_disks(&mut out, seen),
             Request::RenewSession { session } => {
@@ -134,9 +134,9 @@ impl<'a> Request<'a> {
                 out.raw(session);
             }
             Request::SessionTimes { sessions } => put_sessions(&mut out, sessions),
-            Request::RightsTaken => out.u8(27),
+            Request::RevocationIndex => out.u8(27),
             Request::Addresses => out.u8(28),
-            Request::ExamineOther { id } => {
+            Request::RelayReport { id } => {
                 out.u8(29);
                 out.u64(*id);
             }
@@ -163,11 +163,11 @@ impl<'a> Request<'a> {
             4 => Ok(Request::ProposeTraced { parents: parents(&mut from)?, command: from.rest() }),
             16 => Ok(Request::Change { request: membership::request(&mut from)? }),
             17 => Ok(Request::Greet { info: codec::node(&mut from)?, process: process(&mut from)? }),
-            18 => Ok(Request::Report),
-            19 => Ok(Request::Examine),
-            20 => Ok(Request::Judge { verdict: Verdict::read(&mut from)? }),
+            18 => Ok(Request::AutopilotReport),
+            19 => Ok(Request::MemberReport),
+            20 => Ok(Request::Verdict { verdict: Verdict::read(&mut from)? }),
             21 => Ok(Request::Compare),
-            22 => Ok(Request::Voted),
+            22 => Ok(Request::LastVote),
             23 => Ok(Request::Process),
             24 => {
                 let disk = |from: &mut Reader<'_>| Ok((from.u64("node id")?, DiskState::decode(from)?));
@@ -175,16 +175,16 @@ impl<'a> Request<'a> {
             }
             25 => Ok(Request::RenewSession { session: from.array("session")? }),
             26 => Ok(Request::SessionTimes { sessions: from.list("sessions", |from| from.array("session"))? }),
-            27 => Ok(Request::RightsTaken),
+            27 => Ok(Request::RevocationIndex),
             28 => Ok(Request::Addresses),
-            29 => Ok(Request::ExamineOther { id: from.u64("node id")? }),
+            29 => Ok(Request::RelayReport { id: from.u64("node id")? }),
             found => Err(DecodeError::Unknown { what: "request kind", found: found.into(), known: 29 }),
         }
     }
 }
 
 /// Returns a writer that contains the version, with which every message begins.
-fn begun() -> Writer {
+fn versioned_writer() -> Writer {
     let mut out = Writer::new();
     out.u8(VERSION);
     out
@@ -217,7 +217,7 @@ fn parents(from: &mut Reader<'_>) -> Result<Vec<Parent>, DecodeError> {
     }
     let parent = |from: &mut Reader<'_>| {
         let bytes = from.array::<{ Parent::BYTES }>("trace")?;
-        Parent::of_bytes(&bytes).ok_or(DecodeError::Invalid { what: "trace" })
+        Parent::from_bytes(&bytes).ok_or(DecodeError::Invalid { what: "trace" })
     };
     (0..count).map(|_| parent(from)).collect()
 }

@@ -6,7 +6,7 @@ use konsul_state::{GroupPart, Index, Outcome};
 
 /// Returns the result of a group whose parts had these results. If only a part of the group may be in the log, the group is neither
 /// committed nor refused. Then its outcome is unknown, and the caller must not repeat it.
-pub(super) fn joined(parts: &[GroupPart], results: Vec<AttemptResult>, waited_ms: u64) -> AttemptResult {
+pub(super) fn combine_results(parts: &[GroupPart], results: Vec<AttemptResult>, waited_ms: u64) -> AttemptResult {
     if results.iter().all(|result| matches!(result, AttemptResult::NotAppended)) {
         return AttemptResult::NotAppended;
     }
@@ -17,10 +17,10 @@ pub(super) fn joined(parts: &[GroupPart], results: Vec<AttemptResult>, waited_ms
             AttemptResult::Done(Ok(Committed { index, outcome })) => {
                 newest = newest.max(index);
                 let each = match outcome {
-                    Outcome::Group(each) if part.places.len() > 1 => each,
+                    Outcome::Group(each) if part.positions.len() > 1 => each,
                     only => vec![only],
                 };
-                outcomes.extend(part.places.iter().copied().zip(each));
+                outcomes.extend(part.positions.iter().copied().zip(each));
             }
             AttemptResult::Done(Err(_)) | AttemptResult::NotAppended => {
                 return AttemptResult::Done(Err(NotCommitted::OutcomeUnknown { waited_ms }));
@@ -38,21 +38,22 @@ mod tests {
 
     #[test]
     fn a_group_has_the_outcomes_of_its_parts_or_an_unknown_one() {
-        let part = |places: &[usize]| GroupPart { command: Vec::new(), places: places.to_vec() };
+        let part = |places: &[usize]| GroupPart { command: Vec::new(), positions: places.to_vec() };
         let parts = [part(&[0, 2]), part(&[1])];
         let done = |index, outcome| AttemptResult::Done(Ok(Committed { index: Index::new(index), outcome }));
         let both = || done(7, Outcome::Group(vec![Outcome::Written(true), Outcome::None]));
-        let AttemptResult::Done(Ok(whole)) = joined(&parts, vec![both(), done(8, Outcome::Written(false))], 3) else {
+        let AttemptResult::Done(Ok(whole)) = combine_results(&parts, vec![both(), done(8, Outcome::Written(false))], 3)
+        else {
             panic!("it was committed");
         };
         let outcomes = vec![Outcome::Written(true), Outcome::Written(false), Outcome::None];
         assert_eq!(whole, Committed { index: Index::new(8), outcome: Outcome::Group(outcomes) });
 
         assert!(matches!(
-            joined(&parts, vec![AttemptResult::NotAppended, AttemptResult::NotAppended], 3),
+            combine_results(&parts, vec![AttemptResult::NotAppended, AttemptResult::NotAppended], 3),
             AttemptResult::NotAppended
         ));
-        let unknown = joined(&parts, vec![both(), AttemptResult::NotAppended], 3);
+        let unknown = combine_results(&parts, vec![both(), AttemptResult::NotAppended], 3);
         assert!(matches!(unknown, AttemptResult::Done(Err(NotCommitted::OutcomeUnknown { waited_ms: 3 }))));
     }
 }

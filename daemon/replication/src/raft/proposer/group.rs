@@ -7,15 +7,15 @@
 //! Each command of a group has its own outcome. Commands that change different rows share a log index, as the operations of a transaction
 //! do. If two of them change the same row, the leader writes the group as several log entries.
 
-use super::super::gathering::Gathering;
+use super::super::batch_window::BatchWindow;
 use super::super::messages::{Committed, NotCommitted};
 use super::super::timer::sleep_precisely;
 use super::budget::Share;
-use super::{AttemptResult, MEMBER_BYTES_MAX};
+use super::{AttemptResult, GROUPABLE_BYTES_MAX};
 use crate::telemetry::trace::Parent;
 use bytes::Bytes;
 use konsul_api::sync::lock;
-use konsul_state::{Command, Outcome, grows_state, is_unjudged, shared_commands};
+use konsul_state::{Command, Outcome, grows_state, lacks_acl_check, shared_commands};
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 /// The maximum number of groups in progress.
 const LANES_MAX: usize = 3;
 /// On the leader, the next group begins when the previous one is written, or is this old because the disk or the network is slow.
-pub(super) const APART: Duration = Duration::from_millis(4);
+pub(super) const OVERLAP_DELAY: Duration = Duration::from_millis(4);
 /// A group does not wait for more members than this. With 256 clients, groups that wait for only half as many take a tenth more processor
 /// time, because they change more pages of the state. Larger ones do not save any.
 const AWAITED_MAX: usize = 64;
@@ -38,7 +38,7 @@ const GROUP_BYTES_MAX: usize = 256 << 10;
 #[derive(Debug, Default)]
 pub(super) struct Grouper {
     state: Mutex<State>,
-    gathering: Gathering,
+    window: BatchWindow,
 }
 
 #[derive(Debug, Default)]
@@ -50,30 +50,30 @@ struct State {
     gathers: bool,
     /// Whether the newest group left commands behind.
     was_full: bool,
-    waiting: VecDeque<Member>,
+    waiting: VecDeque<Submission>,
 }
 
 /// A command of this node, or the commands that a follower sent together, and the task that waits for their outcome.
 #[derive(Debug)]
-pub(super) struct Member {
+pub(super) struct Submission {
     pub(super) commands: Vec<Bytes>,
     /// The time at which it was proposed. The limit for waiting without a leader counts from here.
     pub(super) since: Instant,
-    pub(super) part_of: Vec<Parent>,
+    pub(super) trace_parents: Vec<Parent>,
     _share: Share,
     /// Whether a follower sent the commands.
     pub(super) is_forwarded: bool,
-    answer: oneshot::Sender<AttemptResult>,
+    reply: oneshot::Sender<AttemptResult>,
 }
 
-impl Member {
+impl Submission {
     /// Returns a command that waits from now on, and the receiver of its outcome.
     pub(super) fn new(
         command: Bytes,
         share: Share,
         part_of: Option<Parent>,
-    ) -> (Member, oneshot::Receiver<AttemptResult>) {
-        Member::of(vec![command], share, part_of.into_iter().collect(), false)
+    ) -> (Submission, oneshot::Receiver<AttemptResult>) {
+        Submission::of(vec![command], share, part_of.into_iter().collect(), false)
     }
 
     /// Returns the commands that a follower sent together, and the receiver of their outcome. If they need a log entry of their own, returns
@@ -82,13 +82,13 @@ impl Member {
         command: &Bytes,
         share: Share,
         part_of: &[Parent],
-    ) -> Result<(Member, oneshot::Receiver<AttemptResult>), Share> {
+    ) -> Result<(Submission, oneshot::Receiver<AttemptResult>), Share> {
         // The queue would delay a command whose client's permissions were not checked, and access control may be switched on meanwhile.
-        let shared = shared_commands(command).filter(|_| !is_unjudged(command));
-        match shared.filter(|commands| commands.len() > 1 || command.len() <= MEMBER_BYTES_MAX) {
+        let shared = shared_commands(command).filter(|_| !lacks_acl_check(command));
+        match shared.filter(|commands| commands.len() > 1 || command.len() <= GROUPABLE_BYTES_MAX) {
             Some(commands) => {
                 let commands = commands.into_iter().map(|each| command.slice_ref(each)).collect();
-                Ok(Member::of(commands, share, part_of.to_vec(), true))
+                Ok(Submission::of(commands, share, part_of.to_vec(), true))
             }
             None => Err(share),
         }
@@ -97,16 +97,16 @@ impl Member {
     fn of(
         commands: Vec<Bytes>,
         share: Share,
-        part_of: Vec<Parent>,
+        trace_parents: Vec<Parent>,
         is_forwarded: bool,
-    ) -> (Member, oneshot::Receiver<AttemptResult>) {
-        let (answer, answered) = oneshot::channel();
-        (Member { commands, since: Instant::now(), part_of, _share: share, is_forwarded, answer }, answered)
+    ) -> (Submission, oneshot::Receiver<AttemptResult>) {
+        let (reply, answered) = oneshot::channel();
+        (Submission { commands, since: Instant::now(), trace_parents, _share: share, is_forwarded, reply }, answered)
     }
 
-    pub(super) fn answer(self, result: AttemptResult) {
+    pub(super) fn reply(self, result: AttemptResult) {
         // A client that hung up needs no response.
-        drop(self.answer.send(result));
+        drop(self.reply.send(result));
     }
 
     fn bytes(&self) -> usize {
@@ -116,11 +116,11 @@ impl Member {
 
 impl Grouper {
     /// Queues a command. Returns `true` if the caller has to start a lane.
-    pub(super) fn join(&self, member: Member, leads: bool) -> bool {
+    pub(super) fn join(&self, member: Submission, leads: bool) -> bool {
         let mut state = lock(&self.state);
         state.waiting.push_back(member);
-        self.gathering.joined(state.waiting.len());
-        let is_apart = !leads || state.began.is_none_or(|began| began.elapsed() >= APART);
+        self.window.record_waiting(state.waiting.len());
+        let is_apart = !leads || state.began.is_none_or(|began| began.elapsed() >= OVERLAP_DELAY);
         let start = !state.gathers && state.lanes < if is_apart { LANES_MAX } else { 1 };
         state.lanes += usize::from(start);
         start
@@ -146,7 +146,7 @@ impl Grouper {
 
     /// Returns the next group, after it waited for the clients of the last one. `None` ends the lane, because no command waits, or because
     /// another lane gathers them.
-    pub(super) async fn gather(&self) -> Option<Vec<Member>> {
+    pub(super) async fn gather(&self) -> Option<Vec<Submission>> {
         {
             let mut state = lock(&self.state);
             if state.gathers {
@@ -155,22 +155,22 @@ impl Grouper {
             }
             state.gathers = true;
         }
-        self.gathering.wait(|| lock(&self.state).waiting.len(), sleep_precisely).await;
+        self.window.wait(|| lock(&self.state).waiting.len(), sleep_precisely).await;
         lock(&self.state).gathers = false;
         self.next()
     }
 
     /// Notes that a group of this many members ends.
-    pub(super) fn ended(&self, members: usize, began: Instant) {
+    pub(super) fn end_group(&self, members: usize, began: Instant) {
         let state = lock(&self.state);
         // If groups are full, waiting would not make them larger.
         if !state.was_full {
-            self.gathering.ended((members + state.waiting.len()).min(AWAITED_MAX), began);
+            self.window.end_round((members + state.waiting.len()).min(AWAITED_MAX), began);
         }
     }
 
     /// Returns what waits, as the next group. `None` ends the lane.
-    fn next(&self) -> Option<Vec<Member>> {
+    fn next(&self) -> Option<Vec<Submission>> {
         let mut state = lock(&self.state);
         let (mut bytes, mut commands, mut count) = (0, 0, 0);
         for member in &state.waiting {
@@ -191,26 +191,26 @@ impl Grouper {
     }
 
     /// Queues commands again that were certainly not appended, ahead of later ones.
-    pub(super) fn put_back(&self, members: Vec<Member>) {
+    pub(super) fn requeue(&self, members: Vec<Submission>) {
         let mut state = lock(&self.state);
         members.into_iter().rev().for_each(|member| state.waiting.push_front(member));
     }
 }
 
 /// Refuses the commands of followers, because this node does not lead, and returns the others.
-pub(super) fn refuse_forwarded(members: Vec<Member>) -> Vec<Member> {
+pub(super) fn refuse_forwarded(members: Vec<Submission>) -> Vec<Submission> {
     let (forwarded, own): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| member.is_forwarded);
-    forwarded.into_iter().for_each(|member| member.answer(AttemptResult::NotAppended));
+    forwarded.into_iter().for_each(|member| member.reply(AttemptResult::NotAppended));
     own
 }
 
 /// Splits a group that was refused because it makes the state larger: the commands that do not could be accepted alone.
-pub(super) fn split_by_growth(members: Vec<Member>) -> (Vec<Member>, Vec<Member>) {
+pub(super) fn split_by_growth(members: Vec<Submission>) -> (Vec<Submission>, Vec<Submission>) {
     members.into_iter().partition(|member| member.commands.iter().any(|command| grows_state(command)))
 }
 
 /// Encodes a group. A single command is sent unchanged.
-pub(super) fn encode(members: &[Member]) -> Bytes {
+pub(super) fn encode(members: &[Submission]) -> Bytes {
     let commands: Vec<&Bytes> = members.iter().flat_map(|member| &member.commands).collect();
     if let [only] = commands[..] {
         return only.clone();
@@ -221,7 +221,7 @@ pub(super) fn encode(members: &[Member]) -> Bytes {
 }
 
 /// Sends each member its own outcomes, or the common error.
-pub(super) fn answer(members: Vec<Member>, result: Result<Committed, NotCommitted>) {
+pub(super) fn reply_all(members: Vec<Submission>, result: Result<Committed, NotCommitted>) {
     let count: usize = members.iter().map(|member| member.commands.len()).sum();
     match result {
         Ok(Committed { index, outcome: Outcome::Group(outcomes) }) if outcomes.len() == count => {
@@ -229,11 +229,11 @@ pub(super) fn answer(members: Vec<Member>, result: Result<Committed, NotCommitte
             for member in members {
                 let mut own: Vec<Outcome> = outcomes.by_ref().take(member.commands.len()).collect();
                 let outcome = if own.len() == 1 { own.remove(0) } else { Outcome::Group(own) };
-                member.answer(AttemptResult::Done(Ok(Committed { index, outcome })));
+                member.reply(AttemptResult::Done(Ok(Committed { index, outcome })));
             }
         }
         // A single command, or the same error for all of them.
-        result => members.into_iter().for_each(|member| member.answer(AttemptResult::Done(result.clone()))),
+        result => members.into_iter().for_each(|member| member.reply(AttemptResult::Done(result.clone()))),
     }
 }
 
@@ -243,55 +243,55 @@ mod tests {
     use crate::raft::proposer::budget::Budget;
     use konsul_state::{Index, KvWrite, Proposal};
 
-    type Answered = oneshot::Receiver<AttemptResult>;
+    type ResultReceiver = oneshot::Receiver<AttemptResult>;
 
     fn share() -> Share {
         Budget::new(usize::MAX / 2).take(1).unwrap()
     }
 
-    fn member(bytes: usize) -> (Member, Answered) {
-        Member::new(Bytes::from(vec![1; bytes]), share(), None)
+    fn submission(bytes: usize) -> (Submission, ResultReceiver) {
+        Submission::new(Bytes::from(vec![1; bytes]), share(), None)
     }
 
     /// Returns a command of a client whose permissions were checked.
     fn command(write: KvWrite<'_>) -> Bytes {
         let (mut bytes, mut checked) = (Vec::new(), Vec::new());
         write.encode(&mut bytes);
-        Command::RightsChecked { known: 0, by: None, command: &bytes }.encode(&mut checked);
+        Command::AclChecked { known: 0, by: None, command: &bytes }.encode(&mut checked);
         Bytes::from(checked)
     }
 
     /// Returns a member with the commands that a follower sent together.
-    fn forwarded(commands: &[Bytes]) -> (Member, Answered) {
+    fn forwarded(commands: &[Bytes]) -> (Submission, ResultReceiver) {
         let mut group = Vec::new();
         Command::Group(commands.iter().map(|each| &each[..]).collect()).encode(&mut group);
-        Member::forwarded(&Bytes::from(group), share(), &[]).unwrap()
+        Submission::forwarded(&Bytes::from(group), share(), &[]).unwrap()
     }
 
-    fn sizes(group: Option<Vec<Member>>) -> Vec<usize> {
-        group.unwrap_or_default().iter().map(Member::bytes).collect()
+    fn sizes(group: Option<Vec<Submission>>) -> Vec<usize> {
+        group.unwrap_or_default().iter().map(Submission::bytes).collect()
     }
 
     #[test]
     fn the_number_of_lanes_is_bounded_and_they_keep_the_order() {
         for (leads, lanes) in [(false, LANES_MAX), (true, 1)] {
             let grouper = Grouper::default();
-            assert!(grouper.join(member(1).0, leads));
+            assert!(grouper.join(submission(1).0, leads));
             let first = grouper.next().unwrap();
-            let started = (2..=5).filter(|n| grouper.join(member(*n).0, leads)).count();
+            let started = (2..=5).filter(|n| grouper.join(submission(*n).0, leads)).count();
             assert_eq!(started, lanes - 1, "{leads}");
-            grouper.put_back(first);
+            grouper.requeue(first);
             assert_eq!(sizes(grouper.next()), [1, 2, 3, 4, 5]);
             assert!(grouper.next().is_none(), "nothing waits: this lane ends");
         }
     }
 
     #[tokio::test]
-    async fn only_one_lane_gathers() {
+    async fn only_one_lane_waits_for_more_commands() {
         let grouper = Grouper::default();
-        assert!(grouper.join(member(1).0, false) && grouper.join(member(2).0, false));
+        assert!(grouper.join(submission(1).0, false) && grouper.join(submission(2).0, false));
         lock(&grouper.state).gathers = true;
-        assert!(!grouper.join(member(3).0, false) && grouper.gather().await.is_none());
+        assert!(!grouper.join(submission(3).0, false) && grouper.gather().await.is_none());
         lock(&grouper.state).gathers = false;
         assert_eq!(sizes(grouper.gather().await), [1, 2, 3]);
         assert!(grouper.gather().await.is_none());
@@ -301,24 +301,24 @@ mod tests {
     #[test]
     fn a_leader_with_a_slow_disk_begins_the_next_group_before_the_last_one_ends() {
         let grouper = Grouper::default();
-        assert!(grouper.join(member(1).0, true) && grouper.next().is_some());
-        assert!(!grouper.join(member(1).0, true));
+        assert!(grouper.join(submission(1).0, true) && grouper.next().is_some());
+        assert!(!grouper.join(submission(1).0, true));
         assert!(grouper.needs_lane() && grouper.next().is_some());
         assert!(!grouper.needs_lane(), "nothing waits");
-        std::thread::sleep(APART);
-        assert!(grouper.join(member(1).0, true));
+        std::thread::sleep(OVERLAP_DELAY);
+        assert!(grouper.join(submission(1).0, true));
     }
 
     #[test]
     fn a_group_is_bounded_in_commands_and_bytes() {
         let grouper = Grouper::default();
         for _ in 0..=GROUP_COMMANDS_MAX {
-            grouper.join(member(1).0, false);
+            grouper.join(submission(1).0, false);
         }
         assert_eq!(sizes(grouper.next()).len(), GROUP_COMMANDS_MAX);
         assert_eq!(sizes(grouper.next()), [1]);
         for _ in 0..3 {
-            grouper.join(member(GROUP_BYTES_MAX / 2).0, false);
+            grouper.join(submission(GROUP_BYTES_MAX / 2).0, false);
         }
         assert_eq!(sizes(grouper.next()).len(), 2);
         assert_eq!(sizes(grouper.next()).len(), 1);
@@ -328,21 +328,21 @@ mod tests {
     fn commands_that_free_space_are_separated_from_those_that_need_it() {
         let set = command(KvWrite::Set { key: b"a", value: b"v", flags: 0 });
         let (delete, tree) = (command(KvWrite::Delete { key: b"b" }), command(KvWrite::DeleteTree { prefix: b"c" }));
-        let members = [&delete, &set, &tree].map(|command| Member::new(command.clone(), share(), None).0);
+        let members = [&delete, &set, &tree].map(|command| Submission::new(command.clone(), share(), None).0);
         let (growing, freeing) = split_by_growth(members.into());
         assert_eq!(growing.len(), 1);
         assert_eq!(freeing.into_iter().flat_map(|member| member.commands).collect::<Vec<_>>(), [delete, tree]);
     }
 
     #[test]
-    fn each_member_hears_its_own_outcomes_or_the_common_error() {
+    fn each_submission_receives_its_own_outcomes_or_the_common_error() {
         let commands = [b"a", b"b", b"c"].map(|key| command(KvWrite::Delete { key }));
         let members = || {
-            let own = Member::new(commands[0].clone(), share(), None);
+            let own = Submission::new(commands[0].clone(), share(), None);
             [own, forwarded(&commands[1..])].into_iter().unzip::<_, _, Vec<_>, Vec<_>>()
         };
-        let heard = |answered: Vec<Answered>| {
-            let result = |mut answered: Answered| match answered.try_recv().unwrap() {
+        let heard = |answered: Vec<ResultReceiver>| {
+            let result = |mut answered: ResultReceiver| match answered.try_recv().unwrap() {
                 AttemptResult::Done(result) => result,
                 AttemptResult::NotAppended => panic!("it was appended"),
             };
@@ -354,22 +354,22 @@ mod tests {
         assert_eq!(encode(&group), whole);
         let outcomes = [true, false, true].map(Outcome::Written);
         let committed = |outcome| Committed { index: Index::new(7), outcome };
-        answer(group, Ok(committed(Outcome::Group(outcomes.to_vec()))));
+        reply_all(group, Ok(committed(Outcome::Group(outcomes.to_vec()))));
         let expected = [outcomes[0].clone(), Outcome::Group(outcomes[1..].to_vec())];
         assert_eq!(heard(answered), expected.map(|outcome| Ok(committed(outcome))));
 
         let (group, answered) = members();
         let unknown = Err(NotCommitted::OutcomeUnknown { waited_ms: 3 });
-        answer(group, unknown.clone());
+        reply_all(group, unknown.clone());
         assert_eq!(heard(answered), [unknown.clone(), unknown]);
     }
 
     #[test]
     fn a_large_or_unchecked_command_of_a_follower_is_written_alone() {
-        let is_shared = |command: &Bytes| Member::forwarded(command, share(), &[]).is_ok();
+        let is_shared = |command: &Bytes| Submission::forwarded(command, share(), &[]).is_ok();
         let set = |value: &[u8]| command(KvWrite::Set { key: b"a", value, flags: 0 });
         assert!(is_shared(&set(b"v")));
-        assert!(!is_shared(&set(&[0; MEMBER_BYTES_MAX])));
+        assert!(!is_shared(&set(&[0; GROUPABLE_BYTES_MAX])));
         let mut unchecked = Vec::new();
         KvWrite::Delete { key: b"a" }.encode(&mut unchecked);
         assert!(!is_shared(&Bytes::from(unchecked)));
@@ -379,7 +379,7 @@ mod tests {
     fn a_node_that_does_not_lead_refuses_the_commands_of_followers() {
         let delete = command(KvWrite::Delete { key: b"a" });
         let (other, mut answered) = forwarded(&[delete.clone(), delete.clone()]);
-        let own = refuse_forwarded(vec![other, Member::new(delete, share(), None).0]);
+        let own = refuse_forwarded(vec![other, Submission::new(delete, share(), None).0]);
         assert_eq!(own.len(), 1);
         assert!(matches!(answered.try_recv(), Ok(AttemptResult::NotAppended)));
     }

@@ -8,8 +8,8 @@ mod divided;
 mod group;
 mod traced;
 
-use super::messages::{Answer, Answered, Committed, NotCommitted, Refusal, Request, TRACES_MAX};
-use super::replica::{PAUSE, Peer, Replica};
+use super::messages::{Committed, NotCommitted, PeerResponse, PeerResult, Refusal, Request, TRACES_MAX};
+use super::replica::{Peer, RETRY_BACKOFF_MIN, Replica};
 use crate::metrics::ProposalFailure;
 use crate::peer::CallError;
 use crate::raft_types::{LogId, Proposal as LogPayload, TypeConfig};
@@ -18,10 +18,10 @@ use crate::telemetry::trace::{self, Parent, SpanKind};
 use budget::{Budget, Share};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use group::{APART, Grouper, Member};
+use group::{Grouper, OVERLAP_DELAY, Submission};
 use konsul_api::time::millis;
 use konsul_state::{
-    AclMode, GroupPart, Index, NotApplied, Outcome, Proposal, VERSION_MIN, divide_group, grows_state, is_unjudged,
+    AclMode, GroupPart, Index, NotApplied, Outcome, Proposal, VERSION_MIN, divide_group, grows_state, lacks_acl_check,
 };
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::raft::{ClientWriteResponse, WriteResponse, WriteResult};
@@ -61,10 +61,10 @@ impl AttemptResult {
 }
 
 /// Upper bound of the commands that are grouped. Copying a larger command costs more than grouping saves.
-const MEMBER_BYTES_MAX: usize = 16 << 10;
+const GROUPABLE_BYTES_MAX: usize = 16 << 10;
 
 /// Interval at which a write that waits for its commit checks whether this node has space for it.
-const LOOK_FOR_SPACE: Duration = Duration::from_secs(1);
+const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The only way to write. Cheap to clone.
 #[derive(Clone)]
@@ -97,7 +97,7 @@ impl Proposer {
     }
 
     /// Waits until no write is on its way into the log. No other write begins while the result is held.
-    pub(super) async fn close(&self) -> RwLockWriteGuard<'_, ()> {
+    pub(super) async fn pause_writes(&self) -> RwLockWriteGuard<'_, ()> {
         self.queue.budget.writes.write().await
     }
 
@@ -169,7 +169,7 @@ impl Proposer {
         let result = if bytes > max_bytes {
             Err(NotCommitted::TooLarge { bytes, max_bytes })
         } else {
-            let groupable = may_share && bytes <= MEMBER_BYTES_MAX;
+            let groupable = may_share && bytes <= GROUPABLE_BYTES_MAX;
             self.propose_encoded(Bytes::from(command), groupable, trace::current()).await
         };
         let metrics = &self.replica.metrics.raft;
@@ -197,36 +197,40 @@ impl Proposer {
             return self.propose_in_group(command, share, part_of).await;
         }
         let started = Instant::now();
-        let mut backoff = PAUSE;
+        let mut backoff = RETRY_BACKOFF_MIN;
         loop {
             let leads = self.replica.leads();
             if let AttemptResult::Done(result) = Box::pin(self.try_propose(&command, part_of.as_slice(), leads)).await {
                 return result;
             }
             let waited = started.elapsed();
-            if waited >= self.replica.hold() {
+            if waited >= self.replica.leader_wait() {
                 return Err(NotCommitted::NoLeader { waited_ms: millis(waited) });
             }
-            self.replica.leadership.pause(&mut backoff).await;
+            self.replica.leadership.back_off(&mut backoff).await;
         }
     }
 
     /// Makes one attempt, on the node that leads. `leads`: whether that is this node.
     async fn try_propose(&self, command: &Bytes, part_of: &[Parent], leads: bool) -> AttemptResult {
-        if leads { self.propose_here(command, part_of).await } else { self.propose_there(command, part_of).await }
+        if leads {
+            self.propose_as_leader(command, part_of).await
+        } else {
+            self.propose_via_leader(command, part_of).await
+        }
     }
 
     /// Waits until this node follows another leader than `old`.
-    async fn another_leads(&self, old: u64) {
+    async fn until_leader_changes(&self, old: u64) {
         let mut changes = self.replica.leadership.changes();
-        while self.replica.leadership.claimed().is_none_or(|leader| leader == old) {
+        while self.replica.leadership.claimed_leader().is_none_or(|leader| leader == old) {
             // Its sender lives as long as this node's consensus.
             drop(changes.changed().await);
         }
     }
 
     /// Writes on this node, as the leader.
-    pub(super) async fn propose_here(&self, command: &Bytes, part_of: &[Parent]) -> AttemptResult {
+    pub(super) async fn propose_as_leader(&self, command: &Bytes, part_of: &[Parent]) -> AttemptResult {
         if part_of.is_empty() {
             return self.write(command, None).await;
         }
@@ -262,7 +266,7 @@ impl Proposer {
         };
         let mut append = std::pin::pin!(append);
         let result = loop {
-            if let Ok(result) = tokio::time::timeout(limit.min(LOOK_FOR_SPACE), &mut append).await {
+            if let Ok(result) = tokio::time::timeout(limit.min(SPACE_POLL_INTERVAL), &mut append).await {
                 break result;
             }
             // A log without space on the disk does not answer before an operator frees some.
@@ -299,17 +303,17 @@ impl Proposer {
             Ok(WriteResponse { log_id, response }) => committed(log_id, response),
             Err(error) => not_committed(&RaftError::APIError(error), started),
         };
-        divided::joined(parts, written.into_iter().map(result).collect(), millis(started.elapsed()))
+        divided::combine_results(parts, written.into_iter().map(result).collect(), millis(started.elapsed()))
     }
 
     /// Returns the content of a log entry for a command that is accepted now.
     fn payload(&self, command: &[u8]) -> LogPayload {
-        let entry = self.replica.state().cluster_clock().entry(command);
+        let entry = self.replica.state().cluster_clock().stamped_entry(command);
         LogPayload(entry.map_or_else(|| Bytes::copy_from_slice(command), Bytes::from))
     }
 
     /// Sends the command to the leader, which is another node.
-    async fn propose_there(&self, command: &Bytes, part_of: &[Parent]) -> AttemptResult {
+    async fn propose_via_leader(&self, command: &Bytes, part_of: &[Parent]) -> AttemptResult {
         let Some(leader) = self.replica.claimed_leader() else { return AttemptResult::NotAppended };
         if part_of.is_empty() {
             return self.forward(&leader, Request::Propose { command }).await;
@@ -332,21 +336,21 @@ impl Proposer {
         let limit = self.replica.settings.propose_timeout + self.replica.settings.propose_timeout / 2;
         let unknown = || NotCommitted::OutcomeUnknown { waited_ms: millis(started.elapsed()) };
         let replaced = async {
-            self.another_leads(leader.id).await;
+            self.until_leader_changes(leader.id).await;
             // A late response may still arrive.
             tokio::time::sleep(self.replica.settings.lease).await;
         };
-        let answer = tokio::select! {
-            answer = self.replica.pool.call(leader.id, &leader.info, request, limit) => answer,
+        let response = tokio::select! {
+            response = self.replica.pool.call(leader.id, &leader.info, request, limit) => response,
             // An old leader that is cut off never answers, and the client does not have to wait for the whole time limit.
             () = replaced => return AttemptResult::Done(Err(unknown())),
         };
-        let answer = match answer {
-            Ok(answer) => answer,
+        let response = match response {
+            Ok(response) => response,
             Err(CallError::NotSent { .. }) => return AttemptResult::NotAppended,
             Err(CallError::Lost { .. }) => return AttemptResult::Done(Err(unknown())),
         };
-        match Answered::<Result<Committed, NotCommitted>>::decode(&answer) {
+        match PeerResult::<Result<Committed, NotCommitted>>::decode(&response) {
             Ok(Ok(result)) => AttemptResult::Done(result),
             Ok(Err(Refusal::NotLeader)) => AttemptResult::NotAppended,
             Ok(Err(Refusal::Unreadable(why))) => {
@@ -365,24 +369,24 @@ impl Proposer {
         &self,
         command: Bytes,
         part_of: &[Parent],
-    ) -> Answered<Result<Committed, NotCommitted>> {
+    ) -> PeerResult<Result<Committed, NotCommitted>> {
         if part_of.is_empty() {
             return self.try_for_peer(command, &[]).await;
         }
         let mut spans = traced::Spans::begin(part_of, SpanKind::Server, "peer.forward");
-        let answer = self.try_for_peer(command, &spans.parents()).await;
-        if !matches!(answer, Ok(Ok(_))) {
+        let response = self.try_for_peer(command, &spans.parents()).await;
+        if !matches!(response, Ok(Ok(_))) {
             spans.fail("not committed");
         }
-        answer
+        response
     }
 
-    async fn try_for_peer(&self, command: Bytes, part_of: &[Parent]) -> Answered<Result<Committed, NotCommitted>> {
+    async fn try_for_peer(&self, command: Bytes, part_of: &[Parent]) -> PeerResult<Result<Committed, NotCommitted>> {
         // A fenced leader does not report the outcome of a command, because another node is about to lead.
         if !self.replica.leads() || self.replica.is_fenced() {
             return Err(Refusal::NotLeader);
         }
-        if let Err(error) = self.check_judged(&command) {
+        if let Err(error) = self.check_authorized(&command) {
             return Ok(Err(error));
         }
         let share = match self.queue.budget.take(command.len()) {
@@ -397,9 +401,9 @@ impl Proposer {
 
     /// Refuses changes that a follower accepted because it does not know yet that access control is on. Only followers of an earlier
     /// release send them.
-    fn check_judged(&self, command: &[u8]) -> Result<(), NotCommitted> {
+    fn check_authorized(&self, command: &[u8]) -> Result<(), NotCommitted> {
         let state = self.replica.state();
-        if state.guarding() != AclEnforcement::On || !is_unjudged(command) {
+        if state.acl_enforcement() != AclEnforcement::On || !lacks_acl_check(command) {
             return Ok(());
         }
         match state.view().and_then(|view| view.acl_mode()) {
@@ -418,8 +422,8 @@ impl Proposer {
         share: Share,
         part_of: Option<Parent>,
     ) -> Result<Committed, NotCommitted> {
-        let (member, answered) = Member::new(command, share, part_of);
-        self.join(member);
+        let (member, answered) = Submission::new(command, share, part_of);
+        self.enqueue(member);
         match answered.await {
             Ok(AttemptResult::Done(result)) => result,
             // A lane answers every command, unless the runtime stops.
@@ -429,17 +433,17 @@ impl Proposer {
 
     /// Writes the commands of a follower as the leader, in a group with those of the other members if possible.
     async fn propose_forwarded(&self, command: &Bytes, share: Share, part_of: &[Parent]) -> AttemptResult {
-        match Member::forwarded(command, share, part_of) {
+        match Submission::forwarded(command, share, part_of) {
             Ok((member, answered)) => {
-                self.join(member);
+                self.enqueue(member);
                 let unknown = AttemptResult::Done(Err(NotCommitted::OutcomeUnknown { waited_ms: 0 }));
                 answered.await.unwrap_or(unknown)
             }
-            Err(_share) => self.propose_here(command, part_of).await,
+            Err(_share) => self.propose_as_leader(command, part_of).await,
         }
     }
 
-    fn join(&self, member: Member) {
+    fn enqueue(&self, member: Submission) {
         if self.queue.grouper.join(member, self.replica.leads()) {
             self.start_lane();
         }
@@ -451,10 +455,10 @@ impl Proposer {
     }
 
     /// Makes one attempt. If it takes long, the commands that wait begin theirs.
-    async fn try_apart(&self, members: &[Member], leads: bool) -> AttemptResult {
-        let leader = self.replica.leadership.claimed();
+    async fn try_overlapping(&self, members: &[Submission], leads: bool) -> AttemptResult {
+        let leader = self.replica.leadership.claimed_leader();
         let mut tried = std::pin::pin!(self.try_group(members, leads));
-        if let Ok(tried) = tokio::time::timeout(APART, &mut tried).await {
+        if let Ok(tried) = tokio::time::timeout(OVERLAP_DELAY, &mut tried).await {
             return tried;
         }
         if self.queue.grouper.needs_lane() {
@@ -464,7 +468,7 @@ impl Proposer {
         tokio::select! {
             biased;
             tried = &mut tried => return tried,
-            () = self.another_leads(leader) => {}
+            () = self.until_leader_changes(leader) => {}
         }
         // The former leader may never answer. A new lane takes the place of this one, so that other commands reach the new leader at once.
         self.start_lane();
@@ -473,10 +477,10 @@ impl Proposer {
         tried
     }
 
-    async fn try_group(&self, members: &[Member], leads: bool) -> AttemptResult {
+    async fn try_group(&self, members: &[Submission], leads: bool) -> AttemptResult {
         let command = group::encode(members);
         let part_of: Vec<Parent> =
-            members.iter().flat_map(|member| &member.part_of).take(TRACES_MAX).copied().collect();
+            members.iter().flat_map(|member| &member.trace_parents).take(TRACES_MAX).copied().collect();
         let tried = self.try_propose(&command, &part_of, leads).await;
         let own = members.iter().filter(|member| !member.is_forwarded).count();
         if let AttemptResult::Done(_) = tried
@@ -489,7 +493,7 @@ impl Proposer {
     }
 
     async fn run_lane(self) {
-        let mut backoff = PAUSE;
+        let mut backoff = RETRY_BACKOFF_MIN;
         loop {
             // The tasks that are ready now may have further commands.
             tokio::task::yield_now().await;
@@ -500,16 +504,16 @@ impl Proposer {
             if members.is_empty() {
                 continue;
             }
-            let (members, tried) = match self.try_apart(&members, leads).await {
+            let (members, tried) = match self.try_overlapping(&members, leads).await {
                 // Nothing was appended. Commands that free space are accepted without the others.
                 AttemptResult::Done(Err(error @ NotCommitted::ReadOnly { .. })) if members.len() > 1 => {
                     let (growing, freeing) = group::split_by_growth(members);
                     if growing.is_empty() || freeing.is_empty() {
-                        group::answer(growing, Err(error.clone()));
-                        group::answer(freeing, Err(error));
+                        group::reply_all(growing, Err(error.clone()));
+                        group::reply_all(freeing, Err(error));
                         continue;
                     }
-                    group::answer(growing, Err(error));
+                    group::reply_all(growing, Err(error));
                     let tried = self.try_group(&freeing, leads).await;
                     (freeing, tried)
                 }
@@ -517,19 +521,19 @@ impl Proposer {
             };
             match tried {
                 AttemptResult::Done(result) => {
-                    self.queue.grouper.ended(members.len(), began);
-                    group::answer(members, result);
+                    self.queue.grouper.end_group(members.len(), began);
+                    group::reply_all(members, result);
                 }
                 AttemptResult::NotAppended => {
-                    let hold = self.replica.hold();
+                    let hold = self.replica.leader_wait();
                     let members = group::refuse_forwarded(members);
                     let (late, rest): (Vec<_>, Vec<_>) = members.into_iter().partition(|m| m.since.elapsed() >= hold);
                     for member in late {
                         let waited_ms = millis(member.since.elapsed());
-                        member.answer(AttemptResult::Done(Err(NotCommitted::NoLeader { waited_ms })));
+                        member.reply(AttemptResult::Done(Err(NotCommitted::NoLeader { waited_ms })));
                     }
-                    self.queue.grouper.put_back(rest);
-                    self.replica.leadership.pause(&mut backoff).await;
+                    self.queue.grouper.requeue(rest);
+                    self.replica.leadership.back_off(&mut backoff).await;
                 }
             }
         }
@@ -546,8 +550,8 @@ impl Proposer {
         let request = Request::Propose { command: &encoded };
         for peer in self.replica.others() {
             let limit = self.replica.settings.propose_timeout;
-            let answer = self.replica.ask::<Result<Committed, NotCommitted>>(&peer, &request, limit).await;
-            if let Ok(Ok(committed)) = answer {
+            let response = self.replica.call::<Result<Committed, NotCommitted>>(&peer, &request, limit).await;
+            if let Ok(Ok(committed)) = response {
                 return Some((peer, P::outcome(committed.outcome)));
             }
         }

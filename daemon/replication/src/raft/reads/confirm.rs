@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// After this time without a response, all other nodes are asked as well.
-const ASK_ALL: Duration = Duration::from_millis(5);
+const FAN_OUT_DELAY: Duration = Duration::from_millis(5);
 
 /// Whether `agree` has a majority of every set of voters. While the voters change, there are an old and a new set.
 fn is_quorum(voters: &[BTreeSet<u64>], agree: &BTreeSet<u64>) -> bool {
@@ -47,17 +47,17 @@ pub(super) async fn confirm(replica: &Replica, asker: Option<(u64, LeaderId)>) -
         (membership.get_joint_config().clone(), others)
     };
     // The nodes that answered last are asked first, and only as many as are needed.
-    let mut rest = others.split_off(enough(&voters, &agree, &others));
-    let mut asked: FuturesUnordered<_> = others.into_iter().map(|peer| last_vote(replica, peer)).collect();
-    let mut late = std::pin::pin!(tokio::time::sleep(ASK_ALL));
+    let mut rest = others.split_off(votes_needed(&voters, &agree, &others));
+    let mut requested: FuturesUnordered<_> = others.into_iter().map(|peer| last_vote(replica, peer)).collect();
+    let mut late = std::pin::pin!(tokio::time::sleep(FAN_OUT_DELAY));
     loop {
-        let answer = tokio::select! {
+        let response = tokio::select! {
             biased;
-            Some(answer) = asked.next() => Some(answer),
+            Some(response) = requested.next() => Some(response),
             () = &mut late, if !rest.is_empty() => None,
             else => return false,
         };
-        match answer {
+        match response {
             Some((id, Some(voted))) if voted == own => {
                 agree.insert(id);
                 if is_quorum(&voters, &agree) {
@@ -65,13 +65,13 @@ pub(super) async fn confirm(replica: &Replica, asker: Option<(u64, LeaderId)>) -
                 }
             }
             // Without this response, the others are needed.
-            Some(_) | None => asked.extend(rest.drain(..).map(|peer| last_vote(replica, peer))),
+            Some(_) | None => requested.extend(rest.drain(..).map(|peer| last_vote(replica, peer))),
         }
     }
 }
 
 /// Returns how many of the others must agree in addition, if the first ones do.
-fn enough(voters: &[BTreeSet<u64>], agree: &BTreeSet<u64>, others: &[Peer]) -> usize {
+fn votes_needed(voters: &[BTreeSet<u64>], agree: &BTreeSet<u64>, others: &[Peer]) -> usize {
     let mut agree = agree.clone();
     let last = others.iter().position(|peer| {
         agree.insert(peer.id);
@@ -82,8 +82,8 @@ fn enough(voters: &[BTreeSet<u64>], agree: &BTreeSet<u64>, others: &[Peer]) -> u
 
 /// Asks a node for the leader that it last voted for.
 async fn last_vote(replica: &Replica, peer: Peer) -> (u64, Option<LeaderId>) {
-    let answer = replica.ask::<LastVote>(&peer, &Request::Voted, replica.settings.lease).await;
-    (peer.id, answer.ok().and_then(|LastVote(voted)| voted))
+    let response = replica.call::<LastVote>(&peer, &Request::LastVote, replica.settings.lease).await;
+    (peer.id, response.ok().and_then(|LastVote(voted)| voted))
 }
 
 #[cfg(test)]
@@ -99,7 +99,7 @@ mod tests {
         assert!(!is_quorum(&[set(&[1, 2, 3, 4])], &set(&[1, 2])));
         assert!(!is_quorum(&[set(&[1, 2, 3]), set(&[1, 4, 5])], &set(&[1, 2])));
         let others = [2, 3, 4, 5].map(|id| Peer { id, info: NodeInfo::default() });
-        let needed = |voters: &[BTreeSet<u64>]| enough(voters, &set(&[1]), &others);
+        let needed = |voters: &[BTreeSet<u64>]| votes_needed(voters, &set(&[1]), &others);
         assert_eq!(needed(&[set(&[1, 2, 3])]), 1);
         assert_eq!(needed(&[set(&[1, 2, 3, 4, 5])]), 2);
         assert_eq!(needed(&[set(&[1, 2, 3]), set(&[1, 4, 5])]), 3);

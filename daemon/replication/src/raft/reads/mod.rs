@@ -5,10 +5,10 @@
 
 mod confirm;
 
+use super::batch_window::BatchWindow;
 use super::consistency::Consistency;
-use super::gathering::Gathering;
 use super::messages::Request;
-use super::replica::{PAUSE, Replica};
+use super::replica::{RETRY_BACKOFF_MIN, Replica};
 use crate::raft_types::LeaderId;
 use crate::telemetry::trace;
 use confirm::confirm;
@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// Interval at which a read that waits for entries checks whether this node can store them.
-const LOOK_FOR_SPACE: Duration = Duration::from_millis(50);
+const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A round does not wait for more readers than this. They share its cost well, and a larger round would save little.
 const AWAITED_MAX: usize = 32;
@@ -70,7 +70,7 @@ pub enum ReadError {
 #[derive(Debug, Default)]
 struct Rounds {
     state: Mutex<RoundState>,
-    gathering: Gathering,
+    window: BatchWindow,
 }
 
 #[derive(Debug, Default)]
@@ -82,13 +82,13 @@ struct RoundState {
 impl Rounds {
     /// Joins the next round. Returns `true` if the caller has to start it.
     fn join(&self) -> (oneshot::Receiver<Option<Index>>, bool) {
-        let (tell, told) = oneshot::channel();
+        let (tell, reported) = oneshot::channel();
         let mut state = lock(&self.state);
         state.waiting.push(tell);
-        self.gathering.joined(state.waiting.len());
+        self.window.record_waiting(state.waiting.len());
         let start = !state.running;
         state.running = true;
-        (told, start)
+        (reported, start)
     }
 
     fn waiting(&self) -> usize {
@@ -131,11 +131,11 @@ impl ReadGate {
             Consistency::Leader => reads.leader.inc(),
             Consistency::Strong => reads.strong.inc(),
         };
-        trace::note("konsul.consistency", consistency.word());
-        self.unfenced()?;
+        trace::set_attribute("konsul.consistency", consistency.word());
+        self.check_unfenced()?;
         if consistency == Consistency::Stale {
-            self.replica.watches().applied_what_was_answered().await;
-            return self.recent().map(|()| ReadPermit { _gate: () });
+            self.replica.watches().until_acked_applied().await;
+            return self.check_not_outdated().map(|()| ReadPermit { _gate: () });
         }
         tokio::select! {
             // The permit is polled first: with a lease it costs only a few atomics, and the departure is never polled.
@@ -165,11 +165,11 @@ impl ReadGate {
         }
         // A raft core that waits for the disk receives no further heartbeats.
         self.replica.meter().learn_committed(needed.get());
-        let left = self.replica.settings.hold.saturating_sub(started.elapsed());
+        let left = self.replica.settings.leader_wait.saturating_sub(started.elapsed());
         let is_applied = tokio::select! {
             biased;
             waited = tokio::time::timeout(left, watches.applied_at_least(needed)) => waited.is_ok(),
-            why = self.until_exhausted(needed) => return Err(ReadError::Full { why }),
+            why = self.until_disk_exhausted(needed) => return Err(ReadError::Full { why }),
         };
         if is_applied {
             return Ok(());
@@ -179,10 +179,10 @@ impl ReadGate {
     }
 
     /// Waits until this node knows that its full disk keeps it from storing or applying the log up to `needed`. Returns the reason.
-    async fn until_exhausted(&self, needed: Index) -> String {
+    async fn until_disk_exhausted(&self, needed: Index) -> String {
         loop {
             // Most reads wait for less than this.
-            tokio::time::sleep(LOOK_FOR_SPACE).await;
+            tokio::time::sleep(SPACE_POLL_INTERVAL).await;
             let is_stored = self.replica.storage.log.durable_index() >= needed.get();
             if let Some(why) = self.replica.space.exhausted()
                 && (!is_stored || self.replica.state().waits_for_space())
@@ -195,32 +195,32 @@ impl ReadGate {
     /// Returns the highest index that any node may have shown, for a leader with a lease. The applied index of this node does not suffice:
     /// a follower that applies faster may show a newer state to a reader, which would then see an older one here.
     fn known_committed(&self) -> Index {
-        Index::new(self.replica.pool.told_committed().max(self.replica.storage.log.committed_index()))
+        Index::new(self.replica.pool.sent_commit().max(self.replica.storage.log.committed_index()))
     }
 
     /// Asks the leader or the quorum for an index. Without a leader, it repeats the request for as long as `raft.hold` allows.
     async fn agreed_index(&self, consistency: Consistency, started: Instant) -> Result<Index, ReadError> {
-        let mut backoff = PAUSE;
+        let mut backoff = RETRY_BACKOFF_MIN;
         loop {
             if let Some(index) = self.shared_read_index(consistency).await {
                 return Ok(index);
             }
             let waited = started.elapsed();
-            if waited >= self.replica.hold() {
+            if waited >= self.replica.leader_wait() {
                 return Err(ReadError::NoLeader { waited_ms: millis(waited) });
             }
-            self.replica.leadership.pause(&mut backoff).await;
+            self.replica.leadership.back_off(&mut backoff).await;
         }
     }
 
     /// Returns an error if this node is fenced, because its state must not be shown then.
-    fn unfenced(&self) -> Result<(), ReadError> {
+    fn check_unfenced(&self) -> Result<(), ReadError> {
         self.replica.fenced().map_or(Ok(()), |why| Err(ReadError::Fenced { why }))
     }
 
     /// Returns an error if this node needs a snapshot from a leader that it hears. Its permissions are older than those of the leader then.
     /// A node that is cut off has no newer permissions, and answers.
-    fn recent(&self) -> Result<(), ReadError> {
+    fn check_not_outdated(&self) -> Result<(), ReadError> {
         let needed = self.replica.pool.disks().needs_snapshot_to();
         let is_recent = self.replica.watches().applied().get() >= needed || self.replica.is_leaderless();
         if is_recent { Ok(()) } else { Err(ReadError::Outdated) }
@@ -230,8 +230,8 @@ impl ReadGate {
     pub(super) fn view(&self, permit: &ReadPermit) -> Result<View, ReadError> {
         let () = permit._gate;
         // This is checked again, because a query may have waited since it was permitted.
-        self.unfenced()?;
-        self.recent()?;
+        self.check_unfenced()?;
+        self.check_not_outdated()?;
         self.replica.state().view().map_err(|source| ReadError::State { source })
     }
 
@@ -241,13 +241,13 @@ impl ReadGate {
             Consistency::Stale | Consistency::Leader => &self.rounds.leader,
             Consistency::Strong => &self.rounds.strong,
         };
-        let (told, start) = rounds.join();
+        let (reported, start) = rounds.join();
         if start {
             let this = self.clone();
             self.replica.tasks.spawn_for_clients(async move { this.run_rounds(consistency).await });
         }
         // The task answers every reader, unless the runtime stops.
-        told.await.unwrap_or(None)
+        reported.await.unwrap_or(None)
     }
 
     async fn run_rounds(self, consistency: Consistency) {
@@ -258,11 +258,11 @@ impl ReadGate {
         loop {
             // The tasks that are ready now may have further readers.
             tokio::task::yield_now().await;
-            rounds.gathering.wait(|| rounds.waiting(), tokio::time::sleep_until).await;
+            rounds.window.wait(|| rounds.waiting(), tokio::time::sleep_until).await;
             let Some(waiting) = rounds.next() else { return };
             let began = Instant::now();
             let index = self.read_index(consistency).await;
-            rounds.gathering.ended((waiting.len() + rounds.waiting()).min(AWAITED_MAX), began);
+            rounds.window.end_round((waiting.len() + rounds.waiting()).min(AWAITED_MAX), began);
             for reader in waiting {
                 // A reader that disconnected needs no response.
                 let _ = reader.send(index);
@@ -272,14 +272,14 @@ impl ReadGate {
 
     async fn read_index(&self, consistency: Consistency) -> Option<Index> {
         if self.replica.leads() {
-            self.read_index_here(consistency, None).await
+            self.read_index_as_leader(consistency, None).await
         } else {
-            self.read_index_there(consistency).await
+            self.read_index_via_leader(consistency).await
         }
     }
 
     /// Returns the read index as the leader, based on the lease or on the votes of a majority. `asker` is the same as in [`confirm`].
-    pub(super) async fn read_index_here(
+    pub(super) async fn read_index_as_leader(
         &self,
         consistency: Consistency,
         asker: Option<(u64, LeaderId)>,
@@ -291,19 +291,19 @@ impl ReadGate {
     }
 
     /// Returns the index of the newest revocation of permissions as the leader, or `None` if this node does not lead.
-    pub(super) async fn rights_taken_here(&self) -> Option<Index> {
+    pub(super) async fn leader_revocation_index(&self) -> Option<Index> {
         if !self.replica.leads() {
             return None;
         }
         let permit = self.permit(Consistency::Leader).await.ok()?;
-        self.view(&permit).ok()?.rights_taken().ok()
+        self.view(&permit).ok()?.revocation_index().ok()
     }
 
-    async fn read_index_there(&self, consistency: Consistency) -> Option<Index> {
+    async fn read_index_via_leader(&self, consistency: Consistency) -> Option<Index> {
         let leader = self.replica.claimed_leader()?;
         // The vote is read after the readers asked, because it has to prove that no other node had been elected by then.
         let voted = self.replica.voted().filter(|_| consistency == Consistency::Strong);
         let request = Request::ReadIndex { consistency, voted };
-        self.replica.ask(&leader, &request, self.replica.settings.lease * 2).await.ok()
+        self.replica.call(&leader, &request, self.replica.settings.lease * 2).await.ok()
     }
 }

@@ -1,14 +1,14 @@
 //! Judges the speed of this node's disks by the writes of the log and of the state.
 
 use super::super::messages::DiskSpeed;
-use crate::raft_types::FLUSH_MAX;
+use crate::raft_types::FLUSH_TIME_MAX;
 use crate::storage::Storage;
 use crate::systemd::Pulse;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// A disk is stalled when a write has waited for this long. Shared storage takes up to two seconds for a flush while it is busy.
-pub(in crate::raft) const STALLED: Duration = Duration::from_millis(2_500);
+pub(in crate::raft) const STALL_THRESHOLD: Duration = Duration::from_millis(2_500);
 /// A write is overdue when it has waited for this many leases. After that time, the other voters would have replaced a silent leader.
 const LEASES_OVERDUE: u32 = 2;
 
@@ -33,15 +33,15 @@ impl Disk {
 
     /// Returns the write that waits for a stalled disk, if there is one.
     pub(in crate::raft) fn stall(&self) -> Option<Stall> {
-        self.waiting_for(STALLED)
+        self.stall_longer_than(STALL_THRESHOLD)
     }
 
     /// Returns for how long an overdue write has waited, if there is one. That is no fault by itself, because all disks may be as slow.
     pub(in crate::raft) fn overdue(&self, lease: Duration) -> Option<Duration> {
-        self.waiting_for(STALLED.min(lease * LEASES_OVERDUE)).map(|stall| stall.waited)
+        self.stall_longer_than(STALL_THRESHOLD.min(lease * LEASES_OVERDUE)).map(|stall| stall.waited)
     }
 
-    fn waiting_for(&self, waited_min: Duration) -> Option<Stall> {
+    fn stall_longer_than(&self, waited_min: Duration) -> Option<Stall> {
         [("the raft log", &self.log), ("the state", &self.state)].into_iter().find_map(|(what, pulse)| {
             let waited = pulse.waited();
             (waited >= waited_min && !pulse.is_running()).then_some(Stall { what, waited })
@@ -50,7 +50,7 @@ impl Disk {
 
     /// Returns how long a flush of the log takes at present, at most.
     pub(in crate::raft) fn flush_time(&self) -> Duration {
-        self.log.slowest().min(FLUSH_MAX)
+        self.log.slowest().min(FLUSH_TIME_MAX)
     }
 
     /// Returns how long the last completed write of the log or of the state took.
@@ -60,12 +60,12 @@ impl Disk {
 
     /// Returns how long the next flush of the log will probably take. A slow period that is over does not count.
     pub(in crate::raft) fn next_flush_time(&self) -> Duration {
-        self.log.last_write().max(self.log.waited()).min(FLUSH_MAX)
+        self.log.last_write().max(self.log.waited()).min(FLUSH_TIME_MAX)
     }
 
     /// Whether the log is flushed in time for this node to count as working.
     pub(in crate::raft) fn is_working(&self) -> bool {
-        self.log.waited() < FLUSH_MAX
+        self.log.waited() < FLUSH_TIME_MAX
     }
 
     /// Returns the report for other members.

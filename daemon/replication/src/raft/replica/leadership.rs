@@ -10,7 +10,7 @@
 //!   `participation`).
 
 use super::super::quorum_contact::QuorumContact;
-use crate::clock::{Clock, Wakefulness};
+use crate::clock::{Clock, SuspendDetector};
 use crate::raft_types::{LeaderId, TypeConfig};
 use konsul_api::sync::lock;
 use openraft::{Instant as _, RaftMetrics, ServerState};
@@ -30,7 +30,7 @@ const ALWAYS: u64 = u64::MAX;
 pub(in crate::raft) struct Leadership {
     clock: Clock,
     /// openraft's clock stops while the machine is suspended, and the other members may elect a leader meanwhile.
-    wakefulness: Mutex<Wakefulness>,
+    suspend_detector: Mutex<SuspendDetector>,
     lease: Duration,
     quorum: Quorum,
     /// The term for which openraft confirmed that this node has applied everything that was acknowledged before.
@@ -42,9 +42,9 @@ pub(in crate::raft) struct Leadership {
     /// The newest leader that has sent this node a message.
     announced: Mutex<Option<LeaderId>>,
     /// The time at which this node last heard from a leader, or last led with the acknowledgement of a quorum.
-    heard: AtomicU64,
+    heard_at: AtomicU64,
     /// The time since which the leader has relied on entries that this node lacks; NEVER if its last message showed that it does not.
-    conflicting: AtomicU64,
+    conflict_since: AtomicU64,
     /// Counts changes of leader, term and role.
     changes: watch::Sender<u64>,
 }
@@ -62,13 +62,13 @@ struct Quorum {
 /// No node has this id: ids begin at 1.
 const NO_NODE: u64 = 0;
 /// The first pause between attempts, when no event indicates that another attempt makes sense.
-pub(in crate::raft) const PAUSE: Duration = Duration::from_millis(5);
+pub(in crate::raft) const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(5);
 
 impl Leadership {
     pub(in crate::raft) fn new(clock: Clock, lease: Duration) -> Leadership {
         Leadership {
             clock,
-            wakefulness: Mutex::new(Wakefulness::start()),
+            suspend_detector: Mutex::new(SuspendDetector::start()),
             lease,
             quorum: Quorum {
                 acked: AtomicU64::new(NEVER),
@@ -80,8 +80,8 @@ impl Leadership {
             term: AtomicU64::new(0),
             leader: AtomicU64::new(NO_NODE),
             announced: Mutex::new(None),
-            heard: AtomicU64::new(NEVER),
-            conflicting: AtomicU64::new(NEVER),
+            heard_at: AtomicU64::new(NEVER),
+            conflict_since: AtomicU64::new(NEVER),
             changes: watch::Sender::new(0),
         }
     }
@@ -97,10 +97,10 @@ impl Leadership {
     }
 
     /// Waits until the leadership changes, or until the backoff has passed, which doubles each time.
-    pub(in crate::raft) async fn pause(&self, backoff: &mut Duration) {
+    pub(in crate::raft) async fn back_off(&self, backoff: &mut Duration) {
         let mut changes = self.changes();
         tokio::select! {
-            _ = changes.changed() => *backoff = PAUSE,
+            _ = changes.changed() => *backoff = RETRY_BACKOFF_MIN,
             () = tokio::time::sleep(*backoff) => *backoff = (*backoff * 2).min(Duration::from_millis(100)),
         }
     }
@@ -136,13 +136,13 @@ impl Leadership {
     }
 
     /// Returns the node that openraft names as the leader, acknowledged or not. It is the node to send requests to.
-    pub(in crate::raft) fn claimed(&self) -> Option<u64> {
+    pub(in crate::raft) fn claimed_leader(&self) -> Option<u64> {
         Some(self.leader.load(Ordering::Acquire)).filter(|id| *id != NO_NODE)
     }
 
     /// Returns the time since this node last heard from a leader, or last led with the acknowledgement of a quorum.
     pub(in crate::raft) fn since_heard(&self) -> Option<Duration> {
-        self.age(&self.heard)
+        self.age(&self.heard_at)
     }
 
     fn heard_recently(&self) -> bool {
@@ -150,8 +150,8 @@ impl Leadership {
     }
 
     /// Records that a message of a leader arrived.
-    pub(in crate::raft) fn heard_now(&self) {
-        self.heard.store(self.clock.now().as_nanos(), Ordering::Release);
+    pub(in crate::raft) fn record_contact(&self) {
+        self.heard_at.store(self.clock.now().as_nanos(), Ordering::Release);
     }
 
     /// Records the sender of entries or a heartbeat. The raft core reports a new leader only after it has flushed its vote. While the disk
@@ -162,15 +162,15 @@ impl Leadership {
     }
 
     /// Records whether a message of the leader conflicts with what this node acknowledged. Returns for how long this has been so.
-    pub(in crate::raft) fn conflicts(&self, is_conflict: bool) -> Option<Duration> {
+    pub(in crate::raft) fn record_conflict(&self, is_conflict: bool) -> Option<Duration> {
         if !is_conflict {
-            self.conflicting.store(NEVER, Ordering::Release);
+            self.conflict_since.store(NEVER, Ordering::Release);
             return None;
         }
         let now = self.clock.now().as_nanos();
         // Two concurrent messages may both be the first one. Either time is acceptable.
-        let _ = self.conflicting.compare_exchange(NEVER, now, Ordering::AcqRel, Ordering::Acquire);
-        self.age(&self.conflicting)
+        let _ = self.conflict_since.compare_exchange(NEVER, now, Ordering::AcqRel, Ordering::Acquire);
+        self.age(&self.conflict_since)
     }
 
     /// Voids the lease until the next term.
@@ -206,38 +206,42 @@ impl Leadership {
             let now = self.clock.now().as_nanos();
             let age = metrics.last_quorum_acked.map(|at| at.elapsed()).filter(|age| self.was_awake_for(*age));
             let acked = age.map_or(NEVER, |age| now.saturating_sub(nanos(age)));
-            let acked = match Vote::of(metrics) {
-                Vote::Only => ALWAYS,
-                Vote::OneOfSeveral => acked,
+            let acked = match VoteWeight::of(metrics) {
+                VoteWeight::Only => ALWAYS,
+                VoteWeight::OneOfSeveral => acked,
                 // This node was removed from the voters, and openraft is about to transfer leadership by itself.
-                Vote::None => NEVER,
+                VoteWeight::None => NEVER,
             };
             self.observe_contact(metrics);
             self.quorum.acked.store(acked, Ordering::Release);
-            self.led_until(acked, now);
+            self.record_quorum_contact(acked, now);
         }
     }
 
     fn observe_contact(&self, metrics: &RaftMetrics<TypeConfig>) {
         let now = TokioInstant::now();
-        let acked = if Vote::of(metrics) == Vote::Only { Some(now) } else { metrics.last_quorum_acked.map(|at| *at) };
+        let acked = if VoteWeight::of(metrics) == VoteWeight::Only {
+            Some(now)
+        } else {
+            metrics.last_quorum_acked.map(|at| *at)
+        };
         let grace = lock(&self.quorum.contact).observe(metrics.current_term, acked, now);
         self.quorum.grace.store(nanos(grace), Ordering::Release);
     }
 
     /// Counts the last acknowledgement of a quorum as contact with the leader, which is this node. So a leader that is cut off reports since
     /// when it is.
-    fn led_until(&self, acked: u64, now: u64) {
+    fn record_quorum_contact(&self, acked: u64, now: u64) {
         let last = match acked {
             NEVER => return,
             ALWAYS => now,
             acked => acked,
         };
-        self.heard.fetch_max(last, Ordering::AcqRel);
+        self.heard_at.fetch_max(last, Ordering::AcqRel);
     }
 
     fn was_awake_for(&self, age: Duration) -> bool {
-        lock(&self.wakefulness).lasted(age)
+        lock(&self.suspend_detector).was_awake_for(age)
     }
 
     fn age(&self, at: &AtomicU64) -> Option<Duration> {
@@ -251,19 +255,19 @@ impl Leadership {
 
 /// The weight of this node's vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::raft) enum Vote {
+pub(in crate::raft) enum VoteWeight {
     Only,
     OneOfSeveral,
     None,
 }
 
-impl Vote {
-    pub(in crate::raft) fn of(metrics: &RaftMetrics<TypeConfig>) -> Vote {
+impl VoteWeight {
+    pub(in crate::raft) fn of(metrics: &RaftMetrics<TypeConfig>) -> VoteWeight {
         let membership = metrics.membership_config.membership();
         match (membership.voter_ids().any(|id| id == metrics.id), membership.voter_ids().count()) {
-            (true, 1) => Vote::Only,
-            (true, _) => Vote::OneOfSeveral,
-            (false, _) => Vote::None,
+            (true, 1) => VoteWeight::Only,
+            (true, _) => VoteWeight::OneOfSeveral,
+            (false, _) => VoteWeight::None,
         }
     }
 }
@@ -278,14 +282,14 @@ mod tests {
     use std::time::Instant;
 
     #[test]
-    fn conflicts_count_from_the_first_one_since_a_message_fitted() {
+    fn a_conflict_lasts_from_the_first_mismatch_after_a_successful_append() {
         let leadership = Leadership::new(Clock::start(), Duration::from_millis(250));
-        assert_eq!(leadership.conflicts(false), None);
-        let first = leadership.conflicts(true);
-        while leadership.conflicts(true) <= first {}
+        assert_eq!(leadership.record_conflict(false), None);
+        let first = leadership.record_conflict(true);
+        while leadership.record_conflict(true) <= first {}
         let fits = Instant::now();
-        assert_eq!(leadership.conflicts(false), None);
-        assert!(leadership.conflicts(true).unwrap() <= fits.elapsed(), "it counts from zero again");
+        assert_eq!(leadership.record_conflict(false), None);
+        assert!(leadership.record_conflict(true).unwrap() <= fits.elapsed(), "it counts from zero again");
     }
 
     #[test]
@@ -294,12 +298,12 @@ mod tests {
         let leadership = Leadership::new(clock, Duration::from_millis(250));
         assert_eq!(leadership.since_heard(), None);
         let now = clock.now().as_nanos() + nanos(Duration::from_secs(10));
-        leadership.led_until(NEVER, now);
+        leadership.record_quorum_contact(NEVER, now);
         assert_eq!(leadership.since_heard(), None);
-        leadership.led_until(1, now);
+        leadership.record_quorum_contact(1, now);
         let first = leadership.since_heard().unwrap();
         while leadership.since_heard().unwrap() <= first {}
-        leadership.led_until(ALWAYS, now);
+        leadership.record_quorum_contact(ALWAYS, now);
         assert_eq!(leadership.since_heard(), Some(Duration::ZERO), "the only voter leads all the time");
     }
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Upper bound of the recorded observations. Older observations are thinned out more, because a gap matters less the longer ago it is.
-const LOOKS_MAX: usize = 7200;
+const SAMPLES_MAX: usize = 7200;
 
 /// The last index of this node's log at the times when it was seen to have grown, oldest first.
 #[derive(Debug, Default)]
@@ -13,7 +13,7 @@ pub(in crate::raft) struct LogEnds(VecDeque<(Timestamp, u64)>);
 
 impl LogEnds {
     /// Records that the log ends at `end` now.
-    pub(in crate::raft) fn look(&mut self, now: Timestamp, end: u64) {
+    pub(in crate::raft) fn record(&mut self, now: Timestamp, end: u64) {
         let before = self.0.back().map(|(_, end)| *end);
         if before.is_some_and(|before| end < before) {
             // The log was truncated under another leader, so the earlier observations belong to another log.
@@ -22,13 +22,13 @@ impl LogEnds {
         if before != Some(end) {
             self.0.push_back((now, end));
         }
-        if self.0.len() > LOOKS_MAX {
-            self.thin(now);
+        if self.0.len() > SAMPLES_MAX {
+            self.downsample(now);
         }
     }
 
     /// Removes the observation whose loss matters least, but never the first or the last one.
-    fn thin(&mut self, now: Timestamp) {
+    fn downsample(&mut self, now: Timestamp) {
         let loss = |at: usize| {
             let gap = self.0[at + 1].0.since(self.0[at - 1].0).as_secs_f64();
             gap / now.since(self.0[at].0).as_secs_f64()
@@ -40,7 +40,7 @@ impl LogEnds {
     }
 
     /// Returns the time since the log was seen to have grown beyond `matched`, which is the minimum lag. `None`: it was not seen to have grown.
-    pub(in crate::raft) fn since(&self, now: Timestamp, matched: u64) -> Option<Duration> {
+    pub(in crate::raft) fn lag_time(&self, now: Timestamp, matched: u64) -> Option<Duration> {
         self.first_beyond(matched).map(|at| now.since(at))
     }
 
@@ -58,50 +58,50 @@ mod tests {
         Timestamp::from_start(Duration::from_secs(s))
     }
 
-    fn looked(ends: &[(u64, u64)]) -> LogEnds {
+    fn sampled(ends: &[(u64, u64)]) -> LogEnds {
         let mut log = LogEnds::default();
-        ends.iter().for_each(|(s, end)| log.look(at(*s), *end));
+        ends.iter().for_each(|(s, end)| log.record(at(*s), *end));
         log
     }
 
     #[test]
     fn a_peer_is_behind_since_the_log_grew_beyond_its_last_entry() {
-        let log = looked(&[(1, 10), (2, 20), (3, 20), (4, 20), (5, 30)]);
+        let log = sampled(&[(1, 10), (2, 20), (3, 20), (4, 20), (5, 30)]);
         for (matched, seconds) in
             [(30, None), (29, Some(4)), (20, Some(4)), (19, Some(7)), (10, Some(7)), (9, Some(8)), (0, Some(8))]
         {
-            assert_eq!(log.since(at(9), matched), seconds.map(Duration::from_secs), "has {matched}");
+            assert_eq!(log.lag_time(at(9), matched), seconds.map(Duration::from_secs), "has {matched}");
         }
-        assert_eq!(LogEnds::default().since(at(9), 0), None, "nothing was seen yet");
+        assert_eq!(LogEnds::default().lag_time(at(9), 0), None, "nothing was seen yet");
     }
 
     #[test]
-    fn a_log_that_was_cut_back_is_another_log() {
-        let log = looked(&[(1, 10), (2, 50), (3, 40), (4, 45)]);
-        assert_eq!(log.since(at(9), 20), Some(Duration::from_secs(6)), "since it was first seen");
-        assert_eq!(log.since(at(9), 44), Some(Duration::from_secs(5)));
+    fn truncating_the_log_discards_later_samples() {
+        let log = sampled(&[(1, 10), (2, 50), (3, 40), (4, 45)]);
+        assert_eq!(log.lag_time(at(9), 20), Some(Duration::from_secs(6)), "since it was first seen");
+        assert_eq!(log.lag_time(at(9), 44), Some(Duration::from_secs(5)));
     }
 
     #[test]
     fn the_number_of_samples_is_bounded_and_they_reach_back_to_the_start() {
         let mut log = LogEnds::default();
-        (0..8_000).for_each(|s| log.look(at(s), s));
-        assert_eq!(log.0.len(), LOOKS_MAX);
-        assert_eq!(log.since(at(8_000), 7_998), Some(Duration::from_secs(1)));
-        let far = log.since(at(8_000), 1_999).unwrap().as_secs();
+        (0..8_000).for_each(|s| log.record(at(s), s));
+        assert_eq!(log.0.len(), SAMPLES_MAX);
+        assert_eq!(log.lag_time(at(8_000), 7_998), Some(Duration::from_secs(1)));
+        let far = log.lag_time(at(8_000), 1_999).unwrap().as_secs();
         assert!((5_950..=6_000).contains(&far), "of {far} s ago there is a look");
         assert_eq!(log.0.front(), Some(&(at(0), 0)));
     }
 
     #[test]
     fn the_oldest_entry_is_as_old_as_the_first_sample_after_the_purged_ones() {
-        let log = looked(&[(1, 10), (2, 20), (9, 30)]);
+        let log = sampled(&[(1, 10), (2, 20), (9, 30)]);
         assert_eq!(
-            log.since(at(10), 0),
+            log.lag_time(at(10), 0),
             Some(Duration::from_secs(9)),
             "older than the start of this node: at least this old"
         );
-        assert_eq!(log.since(at(10), 20), Some(Duration::from_secs(1)));
-        assert_eq!(log.since(at(10), 30), None, "everything is purged");
+        assert_eq!(log.lag_time(at(10), 20), Some(Duration::from_secs(1)));
+        assert_eq!(log.lag_time(at(10), 30), None, "everything is purged");
     }
 }

@@ -11,17 +11,17 @@ mod status;
 mod tasks;
 
 use disk::Disk;
-pub(super) use disk::STALLED;
-pub(super) use leadership::{Leadership, PAUSE, Vote};
+pub(super) use disk::STALL_THRESHOLD;
+pub(super) use leadership::{Leadership, RETRY_BACKOFF_MIN, VoteWeight};
 pub(super) use log_ends::LogEnds;
 pub(super) use participation::Participation;
-pub(super) use progress::{FASTER, MemberProgress, ProgressMeter, Sample, UNREPORTED};
+pub(super) use progress::{FASTER_FACTOR, MemberProgress, ProgressMeter, Sample, UNREPORTED};
 pub(super) use status::role_of;
 pub use status::{Contact, MemberStatus, Peer, Role, Status, node_uuid};
 pub(super) use tasks::Tasks;
 
 use super::config::Settings;
-use super::messages::{Answer, Answered, EntryRefusal, Progress, Refusal, Request};
+use super::messages::{EntryRefusal, PeerResponse, PeerResult, Progress, Refusal, Request};
 use crate::clock::Clock;
 use crate::metrics::ReplicationMetrics;
 use crate::peer::{CallError, Pool};
@@ -64,7 +64,7 @@ pub(super) enum CallFailed {
     #[error(transparent)]
     Call(#[from] CallError),
     #[error("its response cannot be read: {0}")]
-    Answer(#[from] DecodeError),
+    Decode(#[from] DecodeError),
     #[error(transparent)]
     Refused(#[from] Refusal),
 }
@@ -145,7 +145,7 @@ impl Replica {
 
     /// Whether this node leads, as far as openraft knows. Whether it may answer is another question.
     pub(super) fn leads(&self) -> bool {
-        self.leadership.claimed() == Some(self.identity.node_id)
+        self.leadership.claimed_leader() == Some(self.identity.node_id)
     }
 
     /// Returns the term that this node leads, or `None` if it does not lead with the acknowledgement of a majority.
@@ -159,13 +159,13 @@ impl Replica {
     }
 
     /// Whether this node leads and no majority answers it.
-    pub(super) fn misses_its_majority(&self) -> bool {
+    pub(super) fn leads_without_quorum(&self) -> bool {
         self.leads() && !self.leadership.has_quorum()
     }
 
     /// Returns another node that openraft names as the leader, acknowledged or not. It is the node to send requests to.
     pub(super) fn claimed_leader(&self) -> Option<Peer> {
-        let id = self.leadership.claimed().filter(|id| *id != self.identity.node_id)?;
+        let id = self.leadership.claimed_leader().filter(|id| *id != self.identity.node_id)?;
         self.peer(id)
     }
 
@@ -178,14 +178,18 @@ impl Replica {
     pub(super) fn is_leaderless(&self) -> bool {
         let contact = self.contact();
         let silent_max = self.settings.lease * LEASES_SILENT;
-        let up_long = self.participation.voting_for(self.clock.now()) >= silent_max;
+        let up_long = self.participation.time_eligible(self.clock.now()) >= silent_max;
         let silent = contact.since_heard.map_or(up_long, |since| since >= silent_max);
         !contact.known_leader && silent
     }
 
     /// Returns how long a request waits for a leader. In an outage, the wait would only delay a node that is stopping.
-    pub(super) fn hold(&self) -> Duration {
-        if self.participation.is_draining() && self.is_leaderless() { Duration::ZERO } else { self.settings.hold }
+    pub(super) fn leader_wait(&self) -> Duration {
+        if self.participation.is_draining() && self.is_leaderless() {
+            Duration::ZERO
+        } else {
+            self.settings.leader_wait
+        }
     }
 
     /// Returns the member with this id.
@@ -197,7 +201,7 @@ impl Replica {
 
     /// Whether this id was removed for good: it is retired, and in no committed membership. While its removal is in progress, its vote may
     /// still be needed.
-    pub(super) fn is_gone(&self, id: u64) -> Result<bool, StateError> {
+    pub(super) fn is_removed(&self, id: u64) -> Result<bool, StateError> {
         if !self.state().view()?.is_retired(id)? {
             return Ok(false);
         }
@@ -212,8 +216,8 @@ impl Replica {
     }
 
     /// Whether this node is the only voter.
-    pub(super) fn votes_alone(&self) -> bool {
-        Vote::of(&self.raft.metrics().borrow_watched()) == Vote::Only
+    pub(super) fn is_only_voter(&self) -> bool {
+        VoteWeight::of(&self.raft.metrics().borrow_watched()) == VoteWeight::Only
     }
 
     /// Returns the leader that this node last voted for.
@@ -222,19 +226,19 @@ impl Replica {
     }
 
     /// Sends a request to another member, and waits at most `limit` for the response. `A` is the type of the response to this request.
-    pub(super) async fn ask<A: Answer>(
+    pub(super) async fn call<A: PeerResponse>(
         &self,
         peer: &Peer,
         request: &Request<'_>,
         limit: Duration,
     ) -> Result<A, CallFailed> {
-        let answer = self.pool.call(peer.id, &peer.info, Bytes::from(request.encode()), limit).await?;
-        Ok(Answered::<A>::decode(&answer)??)
+        let response = self.pool.call(peer.id, &peer.info, Bytes::from(request.encode()), limit).await?;
+        Ok(PeerResult::<A>::decode(&response)??)
     }
 
     /// Returns the reason why this node no longer takes part, if its disk was restored to an older state.
-    pub(super) fn why_put_back(&self) -> Option<String> {
-        let how = self.pool.disks().why_own_put_back()?;
+    pub(super) fn rollback_reason(&self) -> Option<String> {
+        let how = self.pool.disks().own_rollback_reason()?;
         Some(format!(
             "its disk was reset to an older state ({how}); the node joins the cluster again by itself, under another \
              id, as soon as a leader admits it"
@@ -243,21 +247,21 @@ impl Replica {
 
     /// Returns the reason why this node answers no clients, if it is fenced.
     pub(super) fn fenced(&self) -> Option<String> {
-        self.why_put_back().or_else(|| self.storage.fence.why())
+        self.rollback_reason().or_else(|| self.storage.fence.why())
     }
 
     pub(super) fn is_fenced(&self) -> bool {
-        self.storage.fence.is_up() || self.pool.disks().is_own_put_back()
+        self.storage.fence.is_up() || self.pool.disks().is_own_rolled_back()
     }
 
     /// Enables elections if this node may campaign. It may not while it is fenced, unless no other node could lead.
-    pub(super) fn campaign_as_due(&self) {
+    pub(super) fn update_campaigning(&self) {
         let may = self.participation.may_campaign();
-        self.raft.runtime_config().elect(may && (!self.is_fenced() || self.votes_alone()));
+        self.raft.runtime_config().elect(may && (!self.is_fenced() || self.is_only_voter()));
     }
 
     /// Makes this node depart, because it no longer belongs to the cluster. It must not disturb the cluster with elections either.
-    pub(super) fn departs(&self, reason: String) {
+    pub(super) fn depart(&self, reason: String) {
         self.raft.runtime_config().elect(false);
         self.participation.depart(reason);
     }

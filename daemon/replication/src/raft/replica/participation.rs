@@ -14,15 +14,15 @@ pub(in crate::raft) struct Participation {
     /// The reason why this node no longer belongs to the cluster.
     departed: watch::Sender<Option<String>>,
     /// Whether a client of this node has asked that it leaves the cluster.
-    leaves: AtomicBool,
+    is_leaving: AtomicBool,
     /// Whether that reason is that the cluster was recovered and continued without it.
     left_behind: AtomicBool,
     /// Whether this node completes its last requests before it stops.
-    drains: AtomicBool,
+    is_draining: AtomicBool,
     /// The reason why this node must stop.
     failed: watch::Sender<Option<String>>,
     /// The time before which no vote is given, because a restarted voter has forgotten its promise to a leader.
-    votes_from: Timestamp,
+    may_vote_after: Timestamp,
     /// Whether the lease that this node may have granted before its start is over.
     may_campaign: AtomicBool,
     /// Whether the node has caught up with a leader since its start.
@@ -36,11 +36,11 @@ impl Participation {
     pub(in crate::raft) fn new(clock: Clock, lease: Duration) -> Participation {
         Participation {
             departed: watch::Sender::new(None),
-            leaves: AtomicBool::new(false),
+            is_leaving: AtomicBool::new(false),
             left_behind: AtomicBool::new(false),
-            drains: AtomicBool::new(false),
+            is_draining: AtomicBool::new(false),
             failed: watch::Sender::new(None),
-            votes_from: clock.now().plus(lease),
+            may_vote_after: clock.now().plus(lease),
             may_campaign: AtomicBool::new(false),
             caught_up: AtomicBool::new(false),
             fenced_members: Mutex::default(),
@@ -68,11 +68,11 @@ impl Participation {
 
     /// Records whether this node is leaving at the request of one of its clients.
     pub(in crate::raft) fn set_leaving(&self, leaves: bool) {
-        self.leaves.store(leaves, Ordering::SeqCst);
+        self.is_leaving.store(leaves, Ordering::SeqCst);
     }
 
     pub(in crate::raft) fn is_leaving(&self) -> bool {
-        self.leaves.load(Ordering::SeqCst)
+        self.is_leaving.load(Ordering::SeqCst)
     }
 
     /// Records that the cluster was recovered and continued without this node.
@@ -86,11 +86,11 @@ impl Participation {
 
     /// Records that this node completes its last requests before it stops.
     pub(in crate::raft) fn set_draining(&self) {
-        self.drains.store(true, Ordering::SeqCst);
+        self.is_draining.store(true, Ordering::SeqCst);
     }
 
     pub(super) fn is_draining(&self) -> bool {
-        self.drains.load(Ordering::SeqCst)
+        self.is_draining.load(Ordering::SeqCst)
     }
 
     /// Records that the raft core or the storage has failed.
@@ -105,12 +105,12 @@ impl Participation {
 
     /// Whether a vote now breaks no promise that this node may have made before its start.
     pub(in crate::raft) fn may_vote(&self, now: Timestamp) -> bool {
-        now >= self.votes_from
+        now >= self.may_vote_after
     }
 
     /// Returns the time for which this node has been allowed to vote; zero before.
-    pub(in crate::raft) fn voting_for(&self, now: Timestamp) -> Duration {
-        now.since(self.votes_from)
+    pub(in crate::raft) fn time_eligible(&self, now: Timestamp) -> Duration {
+        now.since(self.may_vote_after)
     }
 
     pub(in crate::raft) fn may_campaign(&self) -> bool {

@@ -6,7 +6,7 @@
 //! slow storage all servers wait alike.
 
 use super::super::messages::Progress;
-use super::disk::STALLED;
+use super::disk::STALL_THRESHOLD;
 use super::log_ends::LogEnds;
 use crate::clock::Timestamp;
 use konsul_api::sync::lock;
@@ -17,16 +17,16 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// Another server is clearly faster if its longest wait fits this many times into that of this one.
-pub(in crate::raft) const FASTER: u32 = 4;
+pub(in crate::raft) const FASTER_FACTOR: u32 = 4;
 /// It is also clearly faster if it has waited this much less, so that a long stall of all servers does not excuse the last one for hours.
-const HEAD_START_MAX: Duration = Duration::from_secs(30);
+const FASTER_MARGIN: Duration = Duration::from_secs(30);
 /// The report of a member is ignored after this time.
 const REPORT_LIFETIME: Duration = Duration::from_secs(2);
 /// A hand-over for lack of progress is reported for this long.
-const HANDOVER_MEMORY: Duration = Duration::from_secs(600);
+const HANDOVER_RETENTION: Duration = Duration::from_secs(600);
 /// The progress of a member that does not report it.
 pub(in crate::raft) const UNREPORTED: Progress =
-    Progress { waited: Duration::ZERO, limit: STALLED, refusal: None, handovers: 0 };
+    Progress { waited: Duration::ZERO, limit: STALL_THRESHOLD, refusal: None, handovers: 0 };
 /// The value of a time while no entry waits.
 const NO_WAIT: u64 = u64::MAX;
 
@@ -39,7 +39,7 @@ pub(in crate::raft) struct Sample {
     pub(in crate::raft) has_uncommitted: bool,
     /// Whether this node has won an election, and no majority has acknowledged it yet. No wait before that counts against it: otherwise a slow
     /// election would cause the next one.
-    pub(in crate::raft) is_taking_office: bool,
+    pub(in crate::raft) is_unconfirmed_leader: bool,
 }
 
 /// The last report of another member.
@@ -56,7 +56,7 @@ pub(in crate::raft) struct MemberProgress {
 impl MemberProgress {
     /// Whether this member works, and is clearly faster than a node that has waited for this long.
     pub(in crate::raft) fn is_faster(&self, waited: Duration) -> bool {
-        let enough = self.longest_wait.saturating_mul(FASTER).min(self.longest_wait + HEAD_START_MAX);
+        let enough = self.longest_wait.saturating_mul(FASTER_FACTOR).min(self.longest_wait + FASTER_MARGIN);
         self.progress.fault().is_none() && waited >= enough
     }
 }
@@ -76,7 +76,7 @@ pub(in crate::raft) struct ProgressMeter {
 struct History {
     commits: LogEnds,
     /// The time at which this node last took office as the leader.
-    took_office: Timestamp,
+    leader_since: Timestamp,
     /// The last time at which this node did not lead.
     followed_until: Timestamp,
     /// The commit index of this leader, and the time since which it has not advanced although writes wait. It counts from the last commit,
@@ -111,20 +111,21 @@ impl ProgressMeter {
         self.learn_committed(sample.committed);
         let committed = self.committed.load(Ordering::Relaxed);
         let mut history = lock(&self.history);
-        history.commits.look(now, committed);
-        if sample.is_taking_office {
-            history.took_office = now;
+        history.commits.record(now, committed);
+        if sample.is_unconfirmed_leader {
+            history.leader_since = now;
             history.uncommitted = None;
         }
-        let since = history.commits.first_beyond(sample.applied).map(|since| since.max(history.took_office));
+        let since = history.commits.first_beyond(sample.applied).map(|since| since.max(history.leader_since));
         self.unapplied_since.store(since.map_or(NO_WAIT, Timestamp::as_nanos), Ordering::Relaxed);
         let unchanged = history.uncommitted.filter(|(index, _)| *index == committed);
         history.uncommitted = sample.has_uncommitted.then(|| unchanged.unwrap_or((committed, now)));
-        history.transfer_time = if sample.has_uncommitted { transfer_time.min(STALLED) } else { Duration::ZERO };
+        history.transfer_time =
+            if sample.has_uncommitted { transfer_time.min(STALL_THRESHOLD) } else { Duration::ZERO };
     }
 
     /// Records that this node does not lead now.
-    pub(in crate::raft) fn note_following(&self, now: Timestamp) {
+    pub(in crate::raft) fn record_following(&self, now: Timestamp) {
         lock(&self.history).followed_until = now;
     }
 
@@ -145,18 +146,18 @@ impl ProgressMeter {
     /// Returns the wait from which on this node is stalled. An entry may wait for the write before its own, so a disk that completes
     /// its writes slowly extends the limit by two of them.
     pub(super) fn limit(&self, last_write: Duration) -> Duration {
-        STALLED + last_write.min(STALLED) * 2 + lock(&self.history).transfer_time
+        STALL_THRESHOLD + last_write.min(STALL_THRESHOLD) * 2 + lock(&self.history).transfer_time
     }
 
     /// Records that this node gives up leadership for lack of progress.
-    pub(in crate::raft) fn note_handover(&self, now: Timestamp) {
+    pub(in crate::raft) fn record_handover(&self, now: Timestamp) {
         lock(&self.history).handovers.push(now);
     }
 
     /// Counts the recent hand-overs.
     pub(super) fn handovers(&self, now: Timestamp) -> usize {
         let handovers = &mut lock(&self.history).handovers;
-        handovers.retain(|at| now.since(*at) < HANDOVER_MEMORY);
+        handovers.retain(|at| now.since(*at) < HANDOVER_RETENTION);
         handovers.len()
     }
 
@@ -215,7 +216,11 @@ mod tests {
     }
 
     fn sampled(meter: &ProgressMeter, s: u32, [committed, applied]: [u64; 2], has_uncommitted: bool) -> u64 {
-        meter.sample(at(s), Sample { committed, applied, has_uncommitted, is_taking_office: false }, Duration::ZERO);
+        meter.sample(
+            at(s),
+            Sample { committed, applied, has_uncommitted, is_unconfirmed_leader: false },
+            Duration::ZERO,
+        );
         meter.waited(at(s)).as_secs()
     }
 
@@ -237,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_waits_from_its_last_commit() {
+    fn the_wait_of_a_leader_is_measured_from_its_last_commit() {
         let meter = ProgressMeter::default();
         let waits = [(1, 5), (3, 5), (4, 6), (9, 6)].map(|(s, index)| sampled(&meter, s, [index, index], true));
         assert_eq!(waits, [0, 2, 0, 5]);
@@ -249,7 +254,7 @@ mod tests {
     fn the_time_of_an_election_does_not_count_against_its_winner() {
         let meter = ProgressMeter::default();
         sampled(&meter, 1, [6, 5], true);
-        let elected = Sample { committed: 6, applied: 5, has_uncommitted: true, is_taking_office: true };
+        let elected = Sample { committed: 6, applied: 5, has_uncommitted: true, is_unconfirmed_leader: true };
         meter.sample(at(8), elected, Duration::ZERO);
         assert_eq!(sampled(&meter, 9, [6, 5], true), 1);
     }
@@ -258,7 +263,7 @@ mod tests {
     fn a_member_does_not_seem_stalled_while_a_new_leader_searches_for_the_end_of_its_log() {
         let meter = ProgressMeter::default();
         sampled(&meter, 1, [6, 6], false);
-        meter.note_following(at(60));
+        meter.record_following(at(60));
         assert_eq!([61, 63].map(|s| meter.of_member(2, Some(3), at(s)).is_stalled()), [false, true]);
     }
 
@@ -268,7 +273,7 @@ mod tests {
         assert_eq!([0, 2, 600].map(|s| meter.limit(SECOND * s).as_millis()), [2_500, 6_500, 7_500]);
         meter.sample(
             at(1),
-            Sample { committed: 1, applied: 1, has_uncommitted: true, is_taking_office: false },
+            Sample { committed: 1, applied: 1, has_uncommitted: true, is_unconfirmed_leader: false },
             SECOND * 600,
         );
         assert_eq!(meter.limit(Duration::ZERO), SECOND * 5);

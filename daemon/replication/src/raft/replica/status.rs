@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// A voter that was silent for longer counts as not answering.
-const ANSWERS: Duration = Duration::from_secs(1);
+const SILENCE_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Returns the role of a node whose Raft core is in this state. One that is stopping counts as no member.
 pub(in crate::raft) fn role_of(state: ServerState) -> Role {
@@ -47,7 +47,7 @@ pub struct Contact {
 
 impl Contact {
     /// Describes data of this age that does not come from the leader.
-    pub fn aged(known_leader: bool, age: Duration) -> Contact {
+    pub fn with_age(known_leader: bool, age: Duration) -> Contact {
         Contact { known_leader, is_leader: false, since_heard: Some(age), age }
     }
 
@@ -91,7 +91,7 @@ pub struct Status {
     /// The voters, a majority of which must agree. While the members change, there are two sets, and a majority of each must agree.
     pub voter_sets: Vec<BTreeSet<u64>>,
     /// Whether the membership is committed and no change of it is in progress.
-    pub settled: bool,
+    pub is_membership_stable: bool,
     /// The log index of the membership.
     pub membership_index: u64,
     /// The reason why this node accepts no writes, if there is one ("disk full: …").
@@ -109,7 +109,7 @@ pub fn node_uuid(cluster_id: [u8; 16], node_id: u64) -> String {
 
 impl Status {
     /// Describes this node in one line for users: its role, its term, and its progress.
-    pub fn in_words(&self) -> String {
+    pub fn summary(&self) -> String {
         let role = match self.role {
             Role::Leader => "leader",
             Role::Follower => "follower",
@@ -119,10 +119,11 @@ impl Status {
         };
         let who = match &self.leader {
             Some(_) if self.contact.is_leader => {
-                let answers = |m: &&MemberStatus| m.voter && m.last_contact.is_some_and(|age| age < ANSWERS);
-                let (voters, answer) =
-                    (self.members.iter().filter(|m| m.voter).count(), self.members.iter().filter(answers).count());
-                format!("leader, {answer} of {voters} voters answer")
+                let responses =
+                    |m: &&MemberStatus| m.voter && m.last_contact.is_some_and(|age| age < SILENCE_THRESHOLD);
+                let (voters, response) =
+                    (self.members.iter().filter(|m| m.voter).count(), self.members.iter().filter(responses).count());
+                format!("leader, {response} of {voters} voters answer")
             }
             Some(leader) => format!("{role} of {}", leader.info.name),
             None if self.role == Role::Leader => "leader without a majority: refuses writes".to_owned(),
@@ -169,7 +170,7 @@ impl Replica {
         let index = |id: Option<crate::raft_types::LogId>| id.map_or(0, |id| id.index);
         let voter_sets = membership.get_joint_config().clone();
         Status {
-            settled: voter_sets.len() == 1 && *now.membership_config.log_id() <= now.local_committed,
+            is_membership_stable: voter_sets.len() == 1 && *now.membership_config.log_id() <= now.local_committed,
             voter_sets,
             membership_index: index(*now.membership_config.log_id()),
             cluster_id: Some(self.identity.cluster_id),
@@ -212,7 +213,7 @@ impl Replica {
         }
         // If all servers wait alike, a load balancer has no better one as long as requests do not fail.
         let progress = self.progress();
-        let is_failing = self.meter().is_outpaced() || progress.waited >= self.settings.hold;
+        let is_failing = self.meter().is_outpaced() || progress.waited >= self.settings.leader_wait;
         reasons
             .extend(progress.stall().filter(|_| is_failing).map(|stall| format!("the node does not keep up: {stall}")));
         // A full state is the same on every node, and keeps none of them from answering reads.

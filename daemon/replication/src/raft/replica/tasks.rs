@@ -17,7 +17,7 @@ pub(in crate::raft) struct Tasks {
 
 impl Tasks {
     /// Returns a value that runs tasks on the runtime of the caller, and those for clients on `requests`.
-    pub(in crate::raft) fn here(requests: Handle) -> Tasks {
+    pub(in crate::raft) fn on_current_runtime(requests: Handle) -> Tasks {
         Tasks { tracker: TaskTracker::new(), runtime: Handle::current(), requests, stop: CancellationToken::new() }
     }
 
@@ -35,7 +35,7 @@ impl Tasks {
     }
 
     /// Waits until every task has ended. `stop` must have been cancelled before.
-    pub(in crate::raft) async fn ended(&self) {
+    pub(in crate::raft) async fn join_all(&self) {
         self.tracker.close();
         self.tracker.wait().await;
     }

@@ -14,11 +14,11 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// The maximum time to wait for the responses of all members before the first campaign.
-const HEAR_ALL_MAX: Duration = Duration::from_millis(1_500);
+const GREET_ALL_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The pause before a voter that did not answer is asked again.
-const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Interval at which the node checks whether it has heard a leader.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Allows this node to campaign, unless it has to stop. `form`: it forms a cluster, which starts an election by itself.
 pub(super) async fn begin(replica: Arc<Replica>, announcer: Announcer, form: bool) {
@@ -28,9 +28,9 @@ pub(super) async fn begin(replica: Arc<Replica>, announcer: Announcer, form: boo
         return;
     }
     replica.participation.set_may_campaign();
-    replica.campaign_as_due();
+    replica.update_campaigning();
     if !form
-        && replica.votes_alone()
+        && replica.is_only_voter()
         && let Err(error) = replica.raft.trigger().elect(false).await
     {
         tracing::error!(%error, "cannot campaign");
@@ -43,14 +43,14 @@ async fn until_due(replica: &Replica, announcer: &Announcer) {
     // The members are known when the raft core answers its first request. If it has failed, the node stops.
     drop(replica.raft.with_raft_state(|_| ()).await);
     // Another member may know of a recovery, or of another process with this node's identity.
-    let all_heard = timeout(HEAR_ALL_MAX, announcer.hear_all());
-    if replica.votes_alone() {
+    let all_heard = timeout(GREET_ALL_TIMEOUT, announcer.greet_all_once());
+    if replica.is_only_voter() {
         return drop(all_heard.await);
     }
     let is_current = async {
         tokio::select! {
             () = until_leader_is_heard(replica) => {}
-            () = look_for_take_over(replica) => {}
+            () = check_for_take_over(replica) => {}
         }
     };
     let (_all_heard, (), ()) = tokio::join!(all_heard, sleep(replica.settings.lease), is_current);
@@ -58,21 +58,21 @@ async fn until_due(replica: &Replica, announcer: &Announcer) {
 
 async fn until_leader_is_heard(replica: &Replica) {
     while replica.leadership.since_heard().is_none() {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Asks every member as soon as this node could win an election. A member that has taken over refuses the connection, and this node stops.
 ///
 /// An earlier attempt proves nothing: after a power cut the network may be up later than this node, or its certificate may have expired.
-async fn look_for_take_over(replica: &Replica) {
+async fn check_for_take_over(replica: &Replica) {
     until_majority_answers(replica).await;
-    let asked = replica.others().into_iter().map(|peer| async move {
+    let requested = replica.others().into_iter().map(|peer| async move {
         // The shared connection may still wait for an attempt that began before.
         let info = NodeInfo { rpc: replica.pool.address_of(peer.id, &peer.info), ..peer.info };
-        drop(replica.pool.call_apart(peer.id, &info, question(), HEAR_ALL_MAX).await);
+        drop(replica.pool.call_dedicated(peer.id, &info, probe_request(), GREET_ALL_TIMEOUT).await);
     });
-    join_all(asked).await;
+    join_all(requested).await;
 }
 
 /// Waits until a majority of the voters has answered. Returns at once if this node has no vote.
@@ -83,24 +83,24 @@ async fn until_majority_answers(replica: &Replica) {
         return;
     }
     let voters = replica.others().into_iter().filter(|peer| votes(peer.id));
-    let mut answers: FuturesUnordered<_> = voters.map(|peer| until_it_answers(replica, peer)).collect();
+    let mut responses: FuturesUnordered<_> = voters.map(|peer| until_peer_responds(replica, peer)).collect();
     let mut heard = BTreeSet::from([myself]);
     while sets.iter().any(|set| set.intersection(&heard).count() < majority(set.len()))
-        && let Some(id) = answers.next().await
+        && let Some(id) = responses.next().await
     {
         heard.insert(id);
     }
 }
 
 /// Returns the id of the member when it has answered.
-async fn until_it_answers(replica: &Replica, peer: Peer) -> u64 {
-    while replica.pool.call(peer.id, &peer.info, question(), HEAR_ALL_MAX).await.is_err() {
-        sleep(PAUSE).await;
+async fn until_peer_responds(replica: &Replica, peer: Peer) -> u64 {
+    while replica.pool.call(peer.id, &peer.info, probe_request(), GREET_ALL_TIMEOUT).await.is_err() {
+        sleep(RETRY_DELAY).await;
     }
     peer.id
 }
 
 /// Returns a cheap request that every released version answers.
-fn question() -> Bytes {
-    Bytes::from(Request::Report.encode())
+fn probe_request() -> Bytes {
+    Bytes::from(Request::AutopilotReport.encode())
 }

@@ -1,10 +1,10 @@
 //! Follows the raft core: which node leads, the current term, and whether the core still runs.
 
 use super::super::proposer::Proposer;
-use super::super::replica::{Replica, Role, Sample, Vote, role_of};
+use super::super::replica::{Replica, Role, Sample, VoteWeight, role_of};
 use super::pace;
 use crate::metrics::{Election, RoleMetric};
-use crate::peer::LeaderStanding;
+use crate::peer::QuorumStatus;
 use crate::raft_types::{LogId, TypeConfig};
 use crate::telemetry::events;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -14,18 +14,18 @@ use std::time::Duration;
 
 /// The pause before the state is read again after a change, because openraft announces a change before all of it is visible. A leader
 /// without a lease checks at the same interval whether a quorum has acknowledged it.
-const FOLLOW_SOON: Duration = Duration::from_millis(4);
+const REREAD_DELAY: Duration = Duration::from_millis(4);
 /// A leader with a lease reads the state this many times per lease. Each acknowledgement counts from the time of its request.
-const FOLLOWS_A_LEASE: u32 = 8;
+const POLLS_PER_LEASE: u32 = 8;
 /// Other nodes read the state at this interval. Changes of role, leader, term and membership are announced at once, so they seldom have to.
-const FOLLOW_IDLE: Duration = Duration::from_millis(100);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The time that a byte takes on the slowest link that still counts as working: 1 Mbit/s.
 const TRANSFER_TIME_PER_BYTE: Duration = Duration::from_micros(8);
 
 /// The values that were seen last, to detect changes.
 #[derive(Default)]
-struct Seen {
+struct LastObserved {
     leader: Option<u64>,
     term: u64,
     state: Option<ServerState>,
@@ -35,17 +35,17 @@ struct Seen {
 
 /// The task that passes on what the raft core publishes.
 #[derive(Clone)]
-pub(super) struct CoreFollower {
+pub(super) struct CoreObserver {
     pub(super) replica: Arc<Replica>,
     pub(super) proposer: Proposer,
 }
 
-impl CoreFollower {
+impl CoreObserver {
     pub(super) async fn run(self) {
         let metrics = self.replica.raft.metrics();
         let mut server = self.replica.raft.server_metrics();
-        let mut seen = Seen::default();
-        let (mut told, mut ended) = (false, false);
+        let mut seen = LastObserved::default();
+        let (mut reported, mut ended) = (false, false);
         loop {
             // The guard is dropped at once, because the core waits for it.
             let now = metrics.borrow_watched().clone();
@@ -54,8 +54,8 @@ impl CoreFollower {
             let is_silent = now.state == ServerState::Leader && !self.replica.leadership.sends_heartbeats();
             self.replica.raft.runtime_config().heartbeat(!is_silent);
             self.measure_progress(&now);
-            if !self.replica.misses_its_majority() {
-                self.replica.pool.set_standing(LeaderStanding::Acknowledged);
+            if !self.replica.leads_without_quorum() {
+                self.replica.pool.set_quorum_status(QuorumStatus::Acknowledged);
             }
             if let Err(fatal) = &now.running_state {
                 if !self.replica.tasks.stop.is_cancelled() {
@@ -67,14 +67,14 @@ impl CoreFollower {
                 self.replica.participation.fail("the raft core ended".to_owned());
                 return;
             }
-            self.note_changes(&now, &mut seen);
+            self.record_changes(&now, &mut seen);
             if seen.membership != Some(*now.membership_config.log_id()) {
                 // This happens at once, so that a member that moved is reachable at its new address.
                 seen.membership = Some(*now.membership_config.log_id());
                 self.replica.pool.retain(now.membership_config.membership().nodes().map(|(id, info)| (*id, info)));
             }
-            let pause = if told { FOLLOW_SOON } else { self.until_next_look(now.state) };
-            told = tokio::select! {
+            let pause = if reported { REREAD_DELAY } else { self.poll_delay(now.state) };
+            reported = tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => return,
                 more = server.changed() => {
                     // The state is read once more after the core has ended, because it may name the reason.
@@ -90,16 +90,17 @@ impl CoreFollower {
         let committed = now.local_committed.map_or(0, |id| id.index);
         let has_writes = now.last_log_index.unwrap_or(0) > committed || self.proposer.has_backlog();
         let applied = self.replica.watches().applied().get();
-        let is_taking_office =
-            now.state == ServerState::Leader && now.last_quorum_acked.is_none() && Vote::of(now) != Vote::Only;
+        let is_unconfirmed_leader = now.state == ServerState::Leader
+            && now.last_quorum_acked.is_none()
+            && VoteWeight::of(now) != VoteWeight::Only;
         let sample =
-            Sample { committed, applied, has_uncommitted: has_writes && self.replica.leads(), is_taking_office };
-        if now.state != ServerState::Leader || is_taking_office {
-            self.replica.meter().note_following(self.replica.clock.now());
+            Sample { committed, applied, has_uncommitted: has_writes && self.replica.leads(), is_unconfirmed_leader };
+        if now.state != ServerState::Leader || is_unconfirmed_leader {
+            self.replica.meter().record_following(self.replica.clock.now());
         }
         let bytes = u32::try_from(self.proposer.in_flight()).unwrap_or(u32::MAX);
         self.replica.meter().sample(self.replica.clock.now(), sample, TRANSFER_TIME_PER_BYTE * bytes);
-        pace::judge(&self.replica);
+        pace::update_outpaced(&self.replica);
     }
 
     /// Returns whether the core needs its timer, which wakes it 67 times per second. The leader sends heartbeats by it. A follower only needs it
@@ -113,17 +114,17 @@ impl CoreFollower {
 
     /// Returns the pause until the state is read again. The task is not woken by each step of the core, because the timer of a leader causes
     /// many.
-    fn until_next_look(&self, state: ServerState) -> Duration {
+    fn poll_delay(&self, state: ServerState) -> Duration {
         match state {
-            ServerState::Leader if self.replica.leadership.has_lease() => self.replica.settings.lease / FOLLOWS_A_LEASE,
-            ServerState::Leader => FOLLOW_SOON,
+            ServerState::Leader if self.replica.leadership.has_lease() => self.replica.settings.lease / POLLS_PER_LEASE,
+            ServerState::Leader => REREAD_DELAY,
             ServerState::Learner | ServerState::Follower | ServerState::Candidate | ServerState::Shutdown => {
-                FOLLOW_IDLE
+                IDLE_POLL_INTERVAL
             }
         }
     }
 
-    fn note_changes(&self, now: &RaftMetrics<TypeConfig>, seen: &mut Seen) {
+    fn record_changes(&self, now: &RaftMetrics<TypeConfig>, seen: &mut LastObserved) {
         let raft = &self.replica.metrics.raft;
         let leader_changed = now.current_leader != seen.leader && now.current_leader.is_some();
         if (now.current_leader, now.current_term, Some(now.state)) != (seen.leader, seen.term, seen.state) {
@@ -183,7 +184,7 @@ impl CoreFollower {
 }
 
 /// Returns how a candidacy ended, if one did. A candidate that campaigns again in a later term has lost the previous election.
-fn election(before: &Seen, now: &RaftMetrics<TypeConfig>) -> Option<Election> {
+fn election(before: &LastObserved, now: &RaftMetrics<TypeConfig>) -> Option<Election> {
     let stood = before.state == Some(ServerState::Candidate);
     if now.state == ServerState::Leader {
         let new = before.state != Some(ServerState::Leader) || before.term != now.current_term;

@@ -4,7 +4,7 @@ use super::super::proposer::Proposer;
 use super::super::replica::{LogEnds, Replica};
 use crate::metrics::PeerProgress;
 use crate::raft_types::{LogId, TypeConfig};
-use crate::storage::Files;
+use crate::storage::StorageUsage;
 use konsul_api::number::to_u64;
 use konsul_api::sync::lock;
 use konsul_state::VERSION_MAX;
@@ -26,8 +26,8 @@ pub(in crate::raft) struct Gauges {
 
 impl Gauges {
     /// Returns the used and free space in the files of this node. A value that cannot be read now is read in the next round.
-    pub(super) fn files(&self) -> Files {
-        Files {
+    pub(super) fn file_usage(&self) -> StorageUsage {
+        StorageUsage {
             log: self.replica.storage.log.file_use(),
             state: self.replica.state().file_use().unwrap_or_default(),
             state_bytes_max: self.replica.state().bytes_max(),
@@ -37,12 +37,12 @@ impl Gauges {
     }
 
     /// Updates the gauges before a scrape: values of this node are current, values of peers at most half a second old.
-    pub(in crate::raft) fn renew(&self) {
+    pub(in crate::raft) fn update(&self) {
         let now = self.replica.raft.metrics().borrow_watched().clone();
         self.set(&now);
         let now_ms = self.replica.clock.wall().as_millis();
         if let Ok(tokens) = self.replica.state().view().and_then(|view| view.join_tokens()) {
-            let open = tokens.iter().filter(|token| !token.is_of_no_use(now_ms)).count();
+            let open = tokens.iter().filter(|token| !token.is_unusable(now_ms)).count();
             self.replica.metrics.membership.join_tokens.set(to_u64(open));
         }
     }
@@ -64,12 +64,12 @@ impl Gauges {
         raft.inflight_bytes.set(to_u64(self.proposer.in_flight()));
         raft.has_quorum.set(u64::from(self.replica.contact().known_leader));
         raft.is_leader.set(u64::from(self.replica.contact().is_leader));
-        let files = self.files();
+        let files = self.file_usage();
         storage.log_size_bytes.set(files.log.used_bytes);
         storage.log_free_pages.set(files.log.free_bytes / PAGE_BYTES);
         storage.state_free_pages.set(files.state.free_bytes / PAGE_BYTES);
         storage.readers.set(self.replica.state().readers());
-        self.replica.metrics.membership.version_of_program.set(u64::from(VERSION_MAX));
+        self.replica.metrics.membership.supported_version.set(u64::from(VERSION_MAX));
         if let Ok(version) = self.replica.cluster_version() {
             self.replica.metrics.membership.version.set(u64::from(version));
         }
@@ -84,16 +84,16 @@ impl Gauges {
     }
 
     /// Returns how long a member is behind whose log ends with this index, at least. `None`: this node has not seen the log grow beyond it.
-    pub(in crate::raft) fn behind(&self, index: u64) -> Option<Duration> {
-        lock(&self.log_ends).since(self.replica.clock.now(), index)
+    pub(in crate::raft) fn lag_time(&self, index: u64) -> Option<Duration> {
+        lock(&self.log_ends).lag_time(self.replica.clock.now(), index)
     }
 
     pub(super) fn set_peers(&self, now: &RaftMetrics<TypeConfig>) {
         let (moment, end) = (self.replica.clock.now(), now.last_log_index.unwrap_or(0));
         let mut ends = lock(&self.log_ends);
-        ends.look(moment, end);
+        ends.record(moment, end);
         let purged = now.purged.map_or(0, |id| id.index);
-        let since = |index| ends.since(moment, index).unwrap_or_default();
+        let since = |index| ends.lag_time(moment, index).unwrap_or_default();
         self.replica.metrics.raft.log_oldest_age_seconds.set(since(purged).as_secs_f64());
         let members = self.replica.status().members.into_iter();
         let progress = members.map(|member| PeerProgress {
@@ -102,6 +102,6 @@ impl Gauges {
             lag_time: member.lag.map(|lag| since(end.saturating_sub(lag))),
             last_contact: member.last_contact,
         });
-        self.replica.metrics.raft.show_peers(&progress.collect::<Vec<_>>());
+        self.replica.metrics.raft.set_peers(&progress.collect::<Vec<_>>());
     }
 }

@@ -2,24 +2,24 @@
 
 use super::super::replica::Replica;
 use super::gauges::Gauges;
-use crate::peer::LeaderStanding;
+use crate::peer::QuorumStatus;
 use crate::raft_types::TypeConfig;
-use crate::storage::Files;
+use crate::storage::StorageUsage;
 use konsul_state::VERSION_OF_CUT_OFF;
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use std::sync::Arc;
 use std::time::Duration;
 
-const HOUSEKEEPING: Duration = Duration::from_millis(500);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(500);
 /// Housekeeping rounds between two flushes of the state.
 const ROUNDS_PER_SYNC: u64 = 120;
 /// Housekeeping rounds between two comparisons of the state with the memory.
-const ROUNDS_PER_MEMORY: u64 = 10;
+const ROUNDS_PER_MEMORY_CHECK: u64 = 10;
 /// A node whose disk is short of space builds a snapshot after this much log.
-const LOG_BYTES_SHORT: u64 = 1 << 20;
+const LOW_SPACE_LOG_BYTES: u64 = 1 << 20;
 /// Such a node also keeps this much log for a slow follower, because a snapshot would reach it later than these entries.
-const BEHIND_BYTES_SHORT: u64 = 16 << 20;
+const LOW_SPACE_KEEP_BYTES: u64 = 16 << 20;
 
 /// One task that wakes twice a second.
 pub(super) struct Housekeeper {
@@ -29,7 +29,7 @@ pub(super) struct Housekeeper {
 
 impl Housekeeper {
     pub(super) async fn run(self) {
-        let mut tick = tokio::time::interval(HOUSEKEEPING);
+        let mut tick = tokio::time::interval(HOUSEKEEPING_INTERVAL);
         let mut rounds = 0u64;
         let mut missed = false;
         loop {
@@ -39,13 +39,13 @@ impl Housekeeper {
             }
             rounds += 1;
             // A leader counts as cut off only after two rounds, because a new leader is not acknowledged yet in the first one.
-            let misses = self.replica.misses_its_majority();
+            let misses = self.replica.leads_without_quorum();
             if misses && missed && self.replica.cluster_version().is_ok_and(|version| version >= VERSION_OF_CUT_OFF) {
-                self.replica.pool.set_standing(LeaderStanding::CutOff);
+                self.replica.pool.set_quorum_status(QuorumStatus::CutOff);
             }
             missed = misses;
-            let files = self.gauges.files();
-            if let Err(error) = self.replica.space.look(files) {
+            let files = self.gauges.file_usage();
+            if let Err(error) = self.replica.space.measure(files) {
                 tracing::error!(%error, "cannot read how much space is left");
             }
             let now = self.replica.raft.metrics().borrow_watched().clone();
@@ -55,7 +55,7 @@ impl Housekeeper {
             self.replica.pool.retain(members.nodes().map(|(id, info)| (*id, info)));
             self.snapshot_if_due(&now, &files).await;
             self.purge_if_due(&now, &files).await;
-            if rounds.is_multiple_of(ROUNDS_PER_MEMORY) {
+            if rounds.is_multiple_of(ROUNDS_PER_MEMORY_CHECK) {
                 self.replica.state().adapt_read_ahead();
             }
             // The state is synced once a minute, outside the apply thread, so that a bad disk is detected before it matters. It is also
@@ -80,7 +80,7 @@ impl Housekeeper {
         }
     }
 
-    async fn snapshot_if_due(&self, now: &RaftMetrics<TypeConfig>, files: &Files) {
+    async fn snapshot_if_due(&self, now: &RaftMetrics<TypeConfig>, files: &StorageUsage) {
         if self.replica.is_fenced() {
             // A snapshot of a wrong state would replace one that may be right.
             return;
@@ -91,14 +91,17 @@ impl Housekeeper {
         // Writing a large state costs more than replaying a longer log.
         let entries_due = self.replica.settings.snapshot_entries.max(keys / 4);
         let is_short = self.replica.space.is_short();
-        let bytes_due =
-            if is_short { LOG_BYTES_SHORT } else { self.replica.settings.keep_bytes.max(files.state.used_bytes / 4) };
+        let bytes_due = if is_short {
+            LOW_SPACE_LOG_BYTES
+        } else {
+            self.replica.settings.keep_bytes.max(files.state.used_bytes / 4)
+        };
         // After many keys were deleted, a new snapshot frees the space of the previous one.
         let newest_bytes = self.replica.state().newest_snapshot().map_or(0, |newest| newest.file.len);
-        let is_outgrown = is_short && newest_bytes > files.state.used_bytes + LOG_BYTES_SHORT;
+        let is_outgrown = is_short && newest_bytes > files.state.used_bytes + LOW_SPACE_LOG_BYTES;
         let is_due = is_outgrown
             || applied.saturating_sub(covered) >= entries_due
-            || self.replica.storage.log.bytes_behind(covered) >= bytes_due;
+            || self.replica.storage.log.bytes_after(covered) >= bytes_due;
         if is_short && let Err(error) = self.replica.state().snapshots().retain_newest() {
             tracing::warn!(%error, "the older snapshot cannot be removed to free space");
         }
@@ -113,13 +116,13 @@ impl Housekeeper {
     /// Purges the log. openraft purges when a snapshot is built, and counts only entries, however large they are. It also purges no entries
     /// that are on their way to a follower, so a slow follower would keep the log from being purged. A follower that is behind the kept
     /// part of the log receives a snapshot.
-    async fn purge_if_due(&self, now: &RaftMetrics<TypeConfig>, files: &Files) {
+    async fn purge_if_due(&self, now: &RaftMetrics<TypeConfig>, files: &StorageUsage) {
         let covered = now.snapshot.map_or(0, |id| id.index);
         // Restoring a large state takes long, and afterwards the follower needs the log of that time.
         let bytes_kept = self.replica.settings.keep_bytes.max(files.state.used_bytes);
         let is_short = self.replica.space.is_short();
-        let bytes_waited_for = if is_short { BEHIND_BYTES_SHORT.min(bytes_kept) } else { bytes_kept };
-        let waited_for = self.replica.storage.log.index_beyond(bytes_waited_for).min(covered);
+        let bytes_waited_for = if is_short { LOW_SPACE_KEEP_BYTES.min(bytes_kept) } else { bytes_kept };
+        let waited_for = self.replica.storage.log.purge_index(bytes_waited_for).min(covered);
         let by_entries = covered.saturating_sub(self.replica.settings.keep_entries);
         let upto = if is_short { covered } else { by_entries.max(waited_for) };
         let purged = now.purged.map_or(0, |id| id.index);
@@ -128,7 +131,7 @@ impl Housekeeper {
         {
             tracing::warn!(%error, "the log was not purged");
         }
-        self.replica.pool.send_entries_behind(waited_for);
+        self.replica.pool.set_purge_floor(waited_for);
         self.replica.pool.disks().set_purged(purged.max(waited_for));
     }
 }

@@ -1,13 +1,13 @@
 //! Checks whether the raft core still answers, for the service manager.
 
 use super::super::replica::Replica;
-use crate::systemd::{Pulse, Watched};
+use crate::systemd::{Pulse, WatchedThread};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 
 /// Pause between two checks whether the core waits for a full disk.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks whether the raft core answers. Cheap to clone.
 #[derive(Clone)]
@@ -16,49 +16,49 @@ pub(in crate::raft) struct CoreLiveness {
     pulse: Arc<Pulse>,
     poked: Arc<Notify>,
     /// Held while a request to the core is open.
-    question: Arc<Mutex<()>>,
+    probe_lock: Arc<Mutex<()>>,
 }
 
 impl CoreLiveness {
     /// Starts the task that answers the supervisor until the node stops.
     pub(in crate::raft) fn start(replica: &Arc<Replica>) -> CoreLiveness {
         let (replica, pulse) = (Arc::clone(replica), Pulse::new("raft-core"));
-        let this = CoreLiveness { replica, pulse, poked: Arc::default(), question: Arc::default() };
+        let this = CoreLiveness { replica, pulse, poked: Arc::default(), probe_lock: Arc::default() };
         let beating = this.clone();
-        this.replica.tasks.spawn(async move { beating.beat().await });
+        this.replica.tasks.spawn(async move { beating.serve_probes().await });
         this
     }
 
     /// Returns a handle with which the supervisor checks that the raft core makes progress.
-    pub(in crate::raft) fn watched(&self) -> Watched {
+    pub(in crate::raft) fn watched(&self) -> WatchedThread {
         let (pulse, poked) = (Arc::clone(&self.pulse), Arc::clone(&self.poked));
-        let asked = Arc::clone(&pulse);
+        let requested = Arc::clone(&pulse);
         let poke = move || {
-            asked.ask();
+            requested.count_request();
             poked.notify_one();
         };
-        Watched { pulse, poke: Box::new(poke) }
+        WatchedThread { pulse, poke: Box::new(poke) }
     }
 
     /// Waits until no request to the core is open. openraft reports an error if the core leaves a request without a response, and a clean
     /// stop must not log errors.
-    pub(in crate::raft) async fn quiet(&self) {
-        drop(self.question.lock().await);
+    pub(in crate::raft) async fn until_idle(&self) {
+        drop(self.probe_lock.lock().await);
     }
 
     /// Answers the supervisor as long as the core answers requests.
-    async fn beat(self) {
+    async fn serve_probes(self) {
         loop {
             tokio::select! {
                 () = self.replica.tasks.stop.cancelled() => break,
                 () = self.poked.notified() => {}
             }
-            let _question = self.question.lock().await;
+            let _request = self.probe_lock.lock().await;
             if self.replica.tasks.stop.is_cancelled() {
                 break;
             }
             // `follow` reports a core that has ended.
-            if !self.has_answer().await {
+            if !self.probe().await {
                 break;
             }
             self.pulse.done(1);
@@ -68,16 +68,16 @@ impl CoreLiveness {
 
     /// Waits until the core answers. Returns `false` if it has ended. A core that waits for the log does not hang while the log waits for
     /// space on a full disk.
-    async fn has_answer(&self) -> bool {
-        let answer = self.replica.raft.with_raft_state(|_| ());
-        tokio::pin!(answer);
+    async fn probe(&self) -> bool {
+        let response = self.replica.raft.with_raft_state(|_| ());
+        tokio::pin!(response);
         loop {
             tokio::select! {
-                answer = &mut answer => return answer.is_ok(),
-                () = tokio::time::sleep(LOOK) => {}
+                response = &mut response => return response.is_ok(),
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
             if self.replica.storage.log.waits_for_space() {
-                self.pulse.repeat();
+                self.pulse.record_retry();
             }
         }
     }

@@ -12,21 +12,21 @@ pub(super) use liveness::CoreLiveness;
 
 use super::announcer::Announcer;
 use super::replica::Replica;
-use follow::CoreFollower;
+use follow::CoreObserver;
 use housekeeping::Housekeeper;
 use std::sync::Arc;
 
 /// Starts the tasks. `form` means that this node is the first of a new cluster.
 pub(super) fn start(replica: &Arc<Replica>, announcer: &Announcer, gauges: &Gauges, form: bool) {
     let (left_behind, in_touch) = (announcer.clone(), announcer.clone());
-    replica.tasks.spawn(async move { left_behind.stay_behind().await });
-    let follower = CoreFollower { replica: Arc::clone(replica), proposer: gauges.proposer.clone() };
+    replica.tasks.spawn(async move { left_behind.depart_when_left_behind().await });
+    let follower = CoreObserver { replica: Arc::clone(replica), proposer: gauges.proposer.clone() };
     replica.tasks.spawn(async move { follower.run().await });
     let (candidate, announcer) = (Arc::clone(replica), announcer.clone());
     replica.tasks.spawn(async move { campaign::begin(candidate, announcer, form).await });
     let housekeeper = Housekeeper { replica: Arc::clone(replica), gauges: gauges.clone() };
     replica.tasks.spawn(async move { housekeeper.run().await });
     replica.tasks.spawn(pace::collect(Arc::clone(replica)));
-    replica.tasks.spawn(super::snapshot::keep_intact(Arc::clone(replica)));
-    replica.tasks.spawn(async move { in_touch.keep_in_touch().await });
+    replica.tasks.spawn(super::snapshot::verify_periodically(Arc::clone(replica)));
+    replica.tasks.spawn(async move { in_touch.run().await });
 }

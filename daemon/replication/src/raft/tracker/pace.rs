@@ -1,7 +1,7 @@
 //! Compares the progress of this node with that of the other members. The leader asks them all the time, and another node only while
 //! one of its entries waits.
 
-use super::super::messages::{Answer as _, Answered, Examined, Request};
+use super::super::messages::{MemberReport, PeerResponse as _, PeerResult, Request};
 use super::super::replica::{MemberProgress, Peer, Replica, UNREPORTED};
 use crate::peer::Probe;
 use futures_util::future::join_all;
@@ -22,20 +22,23 @@ pub(super) async fn collect(replica: Arc<Replica>) {
         loop {
             tick.tick().await;
             let is_needed = replica.leads() || replica.meter().waited(replica.clock.now()) >= PROBE_INTERVAL;
-            let asked = if is_needed { replica.others() } else { Vec::new() };
-            let asked = asked.into_iter().map(|peer| ask(&replica, probes.remove(&peer.id).unwrap_or_default(), peer));
-            probes = join_all(asked).await.into_iter().collect();
+            let requested = if is_needed { replica.others() } else { Vec::new() };
+            let requested = requested
+                .into_iter()
+                .map(|peer| fetch_report(&replica, probes.remove(&peer.id).unwrap_or_default(), peer));
+            probes = join_all(requested).await.into_iter().collect();
         }
     };
     replica.tasks.stop.run_until_cancelled(rounds).await;
 }
 
 /// Records the report of one member. If there is none, its last one expires. Returns the connection for the next round.
-async fn ask(replica: &Replica, mut probe: Probe, peer: Peer) -> (u64, Probe) {
-    let response = probe.call(&replica.pool, (peer.id, &peer.info), &Request::Examine.encode(), PROBE_INTERVAL).await;
-    if let Some(Ok(Ok(examined))) = response.map(|response| Answered::<Examined>::decode(&response))
-        && let Examined { progress, speed: Some(speed), has_room: Some(has_space), standing, .. } = examined
-        && !standing.is_fenced()
+async fn fetch_report(replica: &Replica, mut probe: Probe, peer: Peer) -> (u64, Probe) {
+    let response =
+        probe.call(&replica.pool, (peer.id, &peer.info), &Request::MemberReport.encode(), PROBE_INTERVAL).await;
+    if let Some(Ok(Ok(examined))) = response.map(|response| PeerResult::<MemberReport>::decode(&response))
+        && let MemberReport { progress, speed: Some(speed), has_space: Some(has_space), fence, .. } = examined
+        && !fence.is_fenced()
     {
         // Version 0.4.0 reports only its disk.
         let progress = progress.unwrap_or(UNREPORTED);
@@ -47,7 +50,7 @@ async fn ask(replica: &Replica, mut probe: Probe, peer: Peer) -> (u64, Probe) {
 }
 
 /// Decides whether the agents of this node are better served by another one.
-pub(super) fn judge(replica: &Replica) {
+pub(super) fn update_outpaced(replica: &Replica) {
     let now = replica.clock.now();
     let waited = replica.meter().apply_wait(now);
     let is_outpaced = waited >= replica.progress().limit && {

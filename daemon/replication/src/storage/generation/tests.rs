@@ -31,24 +31,24 @@ fn generations(dir: &Path) -> Generations {
 fn after_a_failed_flush_a_clean_stop_does_not_bring_trust_back() {
     let dir = tempfile::tempdir().unwrap();
     let before = generations(dir.path());
-    let generation = before.fresh(None).unwrap();
+    let generation = before.create_empty(None).unwrap();
     let generation = before.adopt(generation).unwrap();
     before.distrust("a flush failed");
     before.close(&generation).unwrap();
     drop(generation);
-    assert_eq!(generations(dir.path()).open(&StorageMetrics::default()).unwrap().err(), Some(Distrust::Absent));
+    assert_eq!(generations(dir.path()).open(&StorageMetrics::default()).unwrap().err(), Some(DistrustReason::Absent));
 }
 
 #[test]
 fn a_copy_of_a_state_in_use_is_not_trusted() {
     let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let before = generations(dir.path());
-    let generation = before.adopt(before.fresh(None).unwrap()).unwrap();
+    let generation = before.adopt(before.create_empty(None).unwrap()).unwrap();
     fs::create_dir(copy.path().join("gen-1")).unwrap();
-    for name in [TRUST, "gen-1/data.mdb"] {
+    for name in [TRUST_FILE, "gen-1/data.mdb"] {
         fs::copy(dir.path().join(name), copy.path().join(name)).unwrap();
     }
-    assert_eq!(generations(copy.path()).open(&StorageMetrics::default()).unwrap().err(), Some(Distrust::Unclean));
+    assert_eq!(generations(copy.path()).open(&StorageMetrics::default()).unwrap().err(), Some(DistrustReason::Unclean));
     // After a crash of the process, the state itself is used.
     drop(generation);
     generations(dir.path()).open(&StorageMetrics::default()).unwrap().unwrap();
@@ -58,7 +58,7 @@ fn a_copy_of_a_state_in_use_is_not_trusted() {
 fn a_file_with_space_behind_its_last_page_is_shortened() {
     let dir = tempfile::tempdir().unwrap();
     let before = generations(dir.path());
-    let generation = before.adopt(before.fresh(None).unwrap()).unwrap();
+    let generation = before.adopt(before.create_empty(None).unwrap()).unwrap();
     let path = data_file(&generation.path);
     drop(generation);
     let bytes = fs::metadata(&path).unwrap().len();
@@ -72,7 +72,7 @@ fn a_file_with_space_behind_its_last_page_is_shortened() {
 fn a_state_that_a_version_without_checksums_has_written_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let before = generations(dir.path());
-    let generation = before.adopt(before.fresh(None).unwrap()).unwrap();
+    let generation = before.adopt(before.create_empty(None).unwrap()).unwrap();
     let mut batch = generation.store().batch().unwrap();
     batch.set_position(konsul_state::Index::new(1), b"first position", None).unwrap();
     batch.commit().unwrap();
@@ -83,8 +83,8 @@ fn a_state_that_a_version_without_checksums_has_written_is_kept() {
     let at = content.windows(14).position(|bytes| bytes == b"first position").unwrap();
     content[at..at + 5].copy_from_slice(b"later");
     fs::write(&path, content).unwrap();
-    let trust = fs::read_to_string(dir.path().join(TRUST)).unwrap();
-    fs::write(dir.path().join(TRUST), trust.replace("checksum=records\n", "")).unwrap();
+    let trust = fs::read_to_string(dir.path().join(TRUST_FILE)).unwrap();
+    fs::write(dir.path().join(TRUST_FILE), trust.replace("checksum=records\n", "")).unwrap();
     for _ in 0..2 {
         let generation = generations(dir.path()).open(&StorageMetrics::default()).unwrap().unwrap();
         let view = generation.store().view().unwrap();
@@ -97,7 +97,7 @@ fn a_state_that_a_version_without_checksums_has_written_is_kept() {
 fn a_state_that_cannot_be_opened_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let before = generations(dir.path());
-    let generation = before.fresh(None).unwrap();
+    let generation = before.create_empty(None).unwrap();
     let generation = before.adopt(generation).unwrap();
     before.close(&generation).unwrap();
     let file = generation.path.join("data.mdb");
@@ -107,19 +107,19 @@ fn a_state_that_cannot_be_opened_is_replaced() {
     fs::write(&file, content).unwrap();
     let after = generations(dir.path());
     let found = after.open(&StorageMetrics::default()).unwrap().err();
-    assert!(matches!(found, Some(Distrust::Damaged(_))), "{found:?}");
-    after.adopt(after.fresh(None).unwrap()).unwrap();
+    assert!(matches!(found, Some(DistrustReason::Damaged(_))), "{found:?}");
+    after.adopt(after.create_empty(None).unwrap()).unwrap();
 }
 
 #[test]
 fn a_state_whose_trust_file_is_damaged_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let before = generations(dir.path());
-    before.close(&before.adopt(before.fresh(None).unwrap()).unwrap()).unwrap();
-    fs::write(dir.path().join(TRUST), [0xff; 60]).unwrap();
+    before.close(&before.adopt(before.create_empty(None).unwrap()).unwrap()).unwrap();
+    fs::write(dir.path().join(TRUST_FILE), [0xff; 60]).unwrap();
     let after = generations(dir.path());
     let found = after.open(&StorageMetrics::default()).unwrap().err();
-    assert!(matches!(found, Some(Distrust::Damaged(_))), "{found:?}");
-    after.adopt(after.fresh(None).unwrap()).unwrap();
+    assert!(matches!(found, Some(DistrustReason::Damaged(_))), "{found:?}");
+    after.adopt(after.create_empty(None).unwrap()).unwrap();
     after.open(&StorageMetrics::default()).unwrap().unwrap();
 }

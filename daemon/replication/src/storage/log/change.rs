@@ -24,7 +24,7 @@ pub(super) enum Change {
 }
 
 /// The state that the writer thread and other threads share, apart from the log.
-pub(super) struct Thread {
+pub(super) struct WriterStatus {
     pub(super) pulse: Arc<Pulse>,
     pub(super) metrics: StorageMetrics,
     /// Whether the log is being closed. Then a writer that waits for disk space gives up.
@@ -33,9 +33,9 @@ pub(super) struct Thread {
     is_waiting: AtomicBool,
 }
 
-impl Thread {
-    pub(super) fn new(metrics: StorageMetrics) -> Thread {
-        Thread {
+impl WriterStatus {
+    pub(super) fn new(metrics: StorageMetrics) -> WriterStatus {
+        WriterStatus {
             pulse: Pulse::new("log-writer"),
             metrics,
             is_closing: AtomicBool::new(false),

@@ -8,7 +8,7 @@ pub(in crate::storage) struct LogConfig {
     /// The directory of the log.
     pub(in crate::storage) path: PathBuf,
     /// Bytes of the log that are allocated and written before they are needed.
-    pub(in crate::storage) ahead_bytes: u64,
+    pub(in crate::storage) prealloc_bytes: u64,
     /// Upper bound of the newest entries kept in memory.
     pub(in crate::storage) tail_bytes_max: usize,
     /// Bytes of entries in one replication message.

@@ -2,10 +2,10 @@
 //!
 //! A crash is safe at every step: the copy is written beside the log, and one rename puts it in place. From then on the copy is the log.
 
-use super::change::{Change, Thread};
+use super::change::{Change, WriterStatus};
 use super::config::LogConfig;
 use super::lmdb::{self, DATA, LmdbReader};
-use super::opened::Opened;
+use super::summary::LogSummary;
 use super::{downgrade_guard, segments, tail};
 use crate::durable;
 use crate::metrics::StorageMetrics;
@@ -18,9 +18,9 @@ use std::path::Path;
 const STEP_BYTES: usize = 4 << 20;
 
 /// Writes the note in place of the environment, if it is not there yet.
-pub(super) fn leave_note(path: &Path) -> Result<(), OpenError> {
+pub(super) fn write_downgrade_guard(path: &Path) -> Result<(), OpenError> {
     let file = path.join(DATA);
-    if downgrade_guard::is_there(&file) {
+    if downgrade_guard::exists(&file) {
         return Ok(());
     }
     lmdb::remove(path)?;
@@ -60,11 +60,11 @@ fn write_copy(
     place: &Path,
     config: &LogConfig,
     from: &LmdbReader,
-    opened: &Opened,
+    opened: &LogSummary,
     metrics: &StorageMetrics,
 ) -> Result<(), OpenError> {
-    let mut log = segments::open(place, config.ahead_bytes, None)?.log.without_preparer();
-    let thread = Thread::new(metrics.clone());
+    let mut log = segments::open(place, config.prealloc_bytes, None)?.log.without_preparer();
+    let thread = WriterStatus::new(metrics.clone());
     // A full disk is an error here; the writer does not wait for space.
     thread.close();
     let mut write = |changes: &[Change]| log.write(changes, &thread).map_err(failed("write", place));
@@ -72,7 +72,7 @@ fn write_copy(
     let mut changes: Vec<Change> = opened.last_purged.into_iter().map(Change::Purge).collect();
     let (mut entries, mut bytes, mut written) = (Vec::new(), 0, Ok(()));
     let read = from.read(opened.first(), u64::MAX, &mut |entry| {
-        bytes += tail::weight(&entry);
+        bytes += tail::memory_bytes(&entry);
         entries.push(entry);
         if bytes < STEP_BYTES {
             return ControlFlow::Continue(());

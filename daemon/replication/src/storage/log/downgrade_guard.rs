@@ -10,22 +10,22 @@ pub(super) const NOTE: &str = "The raft log of this node is in the directory `lo
                                An older konsuld cannot run with this data directory: install the newer one again.\n";
 
 /// The beginning of every such note, including those of later versions.
-const BEGIN: &str = "The raft log of this node is in ";
+const NOTE_PREFIX: &str = "The raft log of this node is in ";
 const LENGTH_MAX: u64 = 4 << 10;
 
 fn text(file: &Path) -> Option<String> {
     let mut text = Vec::new();
     File::open(file).and_then(|file| file.take(LENGTH_MAX).read_to_end(&mut text)).ok()?;
-    String::from_utf8(text).ok().filter(|text| text.starts_with(BEGIN))
+    String::from_utf8(text).ok().filter(|text| text.starts_with(NOTE_PREFIX))
 }
 
 /// Whether this file is the note of this version.
-pub(super) fn is_there(file: &Path) -> bool {
+pub(super) fn exists(file: &Path) -> bool {
     text(file).is_some_and(|text| text.starts_with(NOTE))
 }
 
 /// Returns the note of a later version, which keeps the log in another place.
-pub(super) fn of_later_program(file: &Path) -> Option<String> {
+pub(super) fn newer_version_note(file: &Path) -> Option<String> {
     text(file).filter(|text| !text.starts_with(NOTE)).map(|text| text.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
@@ -34,18 +34,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_note_of_a_later_program_is_known_as_one() {
+    fn the_note_of_a_newer_version_is_recognised() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("data.mdb");
-        let later = format!("{BEGIN}another place.\nInstall the newer one.\n");
+        let later = format!("{NOTE_PREFIX}another place.\nInstall the newer one.\n");
         for (content, expected) in [
             (NOTE, (true, None)),
-            (&later, (false, Some(format!("{BEGIN}another place. Install the newer one.")))),
+            (&later, (false, Some(format!("{NOTE_PREFIX}another place. Install the newer one.")))),
             ("\0\0 an environment", (false, None)),
         ] {
             std::fs::write(&file, content).unwrap();
-            assert_eq!((is_there(&file), of_later_program(&file)), expected, "{content:?}");
+            assert_eq!((exists(&file), newer_version_note(&file)), expected, "{content:?}");
         }
-        assert!(!is_there(&dir.path().join("none")));
+        assert!(!exists(&dir.path().join("none")));
     }
 }

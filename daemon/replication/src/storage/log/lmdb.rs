@@ -1,11 +1,11 @@
 //! Reads the log in an LMDB environment, which nodes in clusters of version 2 had before 0.3.0.
 
 use super::downgrade_guard;
-use super::opened::{Opened, committed_in_log};
 use super::record::{RecordError, checked_record, membership_in, parse_record};
 use super::sizes::LogSizes;
+use super::summary::{LogSummary, committed_in_log};
 use crate::durable;
-use crate::metrics::{Recovering, StorageMetrics};
+use crate::metrics::{RecoveryProgress, StorageMetrics};
 use crate::raft_types::{Entry, LogId, StoredMembership};
 use crate::storage::codec;
 use crate::storage::env::{self, EnvOptions};
@@ -48,8 +48,8 @@ pub(super) struct LmdbReader {
     tables: Tables,
 }
 
-pub(super) fn is_there(path: &Path) -> bool {
-    path.join(DATA).exists() && !downgrade_guard::is_there(&path.join(DATA))
+pub(super) fn exists(path: &Path) -> bool {
+    path.join(DATA).exists() && !downgrade_guard::exists(&path.join(DATA))
 }
 
 pub(super) fn remove(path: &Path) -> Result<(), OpenError> {
@@ -61,12 +61,15 @@ pub(super) fn remove(path: &Path) -> Result<(), OpenError> {
 }
 
 /// Reads and checks the whole log. Returns `None` if nothing was ever written to it.
-pub(super) fn open(path: &Path, metrics: Option<&StorageMetrics>) -> Result<Option<(LmdbReader, Opened)>, OpenError> {
+pub(super) fn open(
+    path: &Path,
+    metrics: Option<&StorageMetrics>,
+) -> Result<Option<(LmdbReader, LogSummary)>, OpenError> {
     let options = EnvOptions { map_bytes_max: MAP_BYTES, readers_max: 256, durable: true };
     let env = env::open(path, &options).map_err(|source| OpenError::Env { source })?;
     let found = tables(&env).map_err(|source| OpenError::Log { op: "open the tables", source })?;
     let Some(tables) = found else { return Ok(None) };
-    let progress = metrics.map(|metrics| metrics.recovering(env::file_bytes(&env)));
+    let progress = metrics.map(|metrics| metrics.begin_recovery(env::file_bytes(&env)));
     let opened = read_log(&env, tables, path, progress)?;
     Ok(Some((LmdbReader { env, tables }, opened)))
 }
@@ -84,8 +87,8 @@ fn read_log(
     env: &Env<WithoutTls>,
     tables: Tables,
     path: &Path,
-    progress: Option<Recovering>,
-) -> Result<Opened, OpenError> {
+    progress: Option<RecoveryProgress>,
+) -> Result<LogSummary, OpenError> {
     let txn = env.read_txn().map_err(|source| OpenError::Log { op: "begin a read", source })?;
     let identity = read_meta(&txn, tables, meta::IDENTITY, Identity::decode).map_err(|why| damaged(path, why))?;
     let log_id = |key| read_meta(&txn, tables, key, |bytes| codec::versioned(bytes, codec::log_id));
@@ -95,12 +98,12 @@ fn read_log(
     if let Some(&[found, ..]) = format.filter(|format| *format != [FORMAT]) {
         return Err(OpenError::Format { found, known: FORMAT });
     }
-    let mut opened = Opened {
+    let mut opened = LogSummary {
         vote: vote.map_err(|why| damaged(path, why))?,
         committed: log_id(meta::COMMITTED).map_err(|why| damaged(path, why))?,
         last_purged: log_id(meta::LAST_PURGED).map_err(|why| damaged(path, why))?,
         identity,
-        ..Opened::default()
+        ..LogSummary::default()
     };
     let scanned = scan(&txn, tables, opened.last_purged, progress).map_err(|why| damaged(path, why))?;
     (opened.last, opened.sizes, opened.entries) = (scanned.last, scanned.sizes, scanned.entries);
@@ -130,7 +133,7 @@ fn read_meta<T>(
 }
 
 /// Reads the identity of the node while another process may write the log. Damage is not reported here, but when the storage is opened.
-pub(super) fn identity_beside(path: &Path) -> Option<Identity> {
+pub(super) fn peek_identity(path: &Path) -> Option<Identity> {
     let options = EnvOptions { map_bytes_max: MAP_BYTES, readers_max: 256, durable: true };
     let env = env::open(path, &options).ok()?;
     let tables = tables(&env).ok()??;
@@ -151,7 +154,7 @@ enum ScanError {
 }
 
 /// The result of reading the whole log.
-struct Scanned {
+struct ScanSummary {
     last: Option<LogId>,
     membership: Option<StoredMembership>,
     entries: u64,
@@ -163,8 +166,8 @@ fn scan(
     txn: &RoTxn<'_, WithoutTls>,
     tables: Tables,
     purged: Option<LogId>,
-    mut progress: Option<Recovering>,
-) -> Result<Scanned, ScanError> {
+    mut progress: Option<RecoveryProgress>,
+) -> Result<ScanSummary, ScanError> {
     let purged = purged.map_or(0, |id| id.index);
     let mut last: Option<(u64, &[u8])> = None;
     let mut membership = None;
@@ -189,7 +192,7 @@ fn scan(
         progress.iter_mut().for_each(|progress| progress.advance(bytes));
     }
     let last = last.map(|(index, record)| parse_record(index, record)).transpose()?;
-    Ok(Scanned { last: last.map(|entry| entry.log_id), membership, entries, sizes })
+    Ok(ScanSummary { last: last.map(|entry| entry.log_id), membership, entries, sizes })
 }
 
 fn index_of(key: &[u8]) -> u64 {
@@ -221,7 +224,7 @@ pub(super) mod testing {
     use crate::storage::log::record::put_record;
 
     /// Writes such a log. Without an identity, the node was in no cluster yet.
-    pub(in super::super) fn write(path: &Path, log: &Opened, entries: &[Entry]) {
+    pub(in super::super) fn write(path: &Path, log: &LogSummary, entries: &[Entry]) {
         std::fs::create_dir_all(path).unwrap();
         let options = EnvOptions { map_bytes_max: MAP_BYTES, readers_max: 8, durable: true };
         let env = env::open(path, &options).unwrap();

@@ -8,25 +8,25 @@ mod config;
 mod convert;
 mod disk;
 mod downgrade_guard;
+mod election_grace;
 mod inspect;
 mod lmdb;
 mod open;
-mod opened;
-mod patience;
 mod record;
 mod segments;
 mod shared;
 mod sizes;
 mod store;
+mod summary;
 mod tail;
 mod writer;
 
 pub(super) use config::LogConfig;
-pub(super) use inspect::{identity_beside, is_there, look};
+pub use election_grace::ElectionGrace;
+pub(super) use inspect::{exists, inspect, peek_identity};
 pub(super) use open::open;
-pub use patience::Patience;
 pub use store::{LogReader, LogStore};
-pub(super) use tail::weight;
+pub(super) use tail::memory_bytes;
 
 #[cfg(test)]
 mod tests;

@@ -34,7 +34,7 @@ pub(in crate::storage) fn open(config: LogConfig, metrics: StorageMetrics) -> Re
     let (purged, last) = (opened.last_purged, opened.end());
     let shared = Arc::new(Shared::new(opened, tail_bytes_max, metrics));
     if let Some(reader) = reader {
-        shared.show(reader);
+        shared.set_reader(reader);
     }
     let (queue, ops) = mpsc::sync_channel(LOG_QUEUE);
     let writer = LogWriter::new(log, Arc::clone(&shared), ops);

@@ -1,9 +1,9 @@
 //! The log in segment files. It stores openraft's changes as records of `konsul-log`.
 
-use super::change::{Change, Thread};
-use super::opened::{Opened, committed_in_log};
+use super::change::{Change, WriterStatus};
 use super::record::{membership_in, parse_record, put_record};
 use super::sizes::LogSizes;
+use super::summary::{LogSummary, committed_in_log};
 use crate::durable;
 use crate::metrics::StorageMetrics;
 use crate::raft_types::{Entry, LogId};
@@ -28,18 +28,18 @@ const IDENTITY: u8 = 1;
 const SEGMENT_BYTES_MIN: u64 = 512 << 10;
 const SEGMENT_BYTES_MAX: u64 = 32 << 20;
 /// The segment size if no space is to be written ahead of use.
-const SEGMENT_BYTES_BARE: u64 = 4 << 20;
+const SEGMENT_BYTES_NO_PREALLOC: u64 = 4 << 20;
 const BLOCK_BYTES: u64 = 4 << 10;
 
 /// Interval at which a writer without disk space tries again.
-const LOOK_FOR_SPACE: Duration = Duration::from_millis(100);
+const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the directory of the segments, which is below that of the log.
 pub(super) fn directory(path: &Path) -> PathBuf {
     path.join("log")
 }
 
-pub(super) fn is_there(path: &Path) -> bool {
+pub(super) fn exists(path: &Path) -> bool {
     directory(path).exists()
 }
 
@@ -71,13 +71,13 @@ pub(super) struct SegmentReader(Reader<Directory>);
 pub(super) struct Segments {
     pub(super) log: SegmentLog,
     pub(super) reader: SegmentReader,
-    pub(super) opened: Opened,
+    pub(super) opened: LogSummary,
 }
 
 /// Halves the bytes that are written ahead of use: one segment is in use while the next one is ready.
 fn options(ahead_bytes: u64) -> Options {
     let segment_bytes = if ahead_bytes == 0 {
-        SEGMENT_BYTES_BARE
+        SEGMENT_BYTES_NO_PREALLOC
     } else {
         (ahead_bytes / 2).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX).next_multiple_of(BLOCK_BYTES)
     };
@@ -91,10 +91,10 @@ pub(super) fn open(path: &Path, ahead_bytes: u64, metrics: Option<&StorageMetric
         durable::sync_dir(parent).map_err(|error| failed("sync", parent)(io::Error::other(error)))?;
     }
     let directory = Directory::open(path).map_err(failed("open", path))?;
-    let mut recovering = metrics.map(|metrics| metrics.recovering(bytes_in(path)));
+    let mut recovering = metrics.map(|metrics| metrics.begin_recovery(bytes_in(path)));
     let progress = |bytes| recovering.iter_mut().for_each(|recovering| recovering.advance(bytes));
-    let opened = konsul_log::Opened::open(directory, options(ahead_bytes), rand::random(), progress);
-    let konsul_log::Opened { log, reader, preparer, state, torn } = opened.map_err(|error| match error {
+    let opened = konsul_log::OpenedLog::open(directory, options(ahead_bytes), rand::random(), progress);
+    let konsul_log::OpenedLog { log, reader, preparer, state, torn } = opened.map_err(|error| match error {
         konsul_log::OpenError::Damaged { why } => damaged(path, why),
         source @ (konsul_log::OpenError::Disk { .. } | konsul_log::OpenError::Newer { .. }) => {
             OpenError::Segments { path: path.to_owned(), source }
@@ -102,7 +102,7 @@ pub(super) fn open(path: &Path, ahead_bytes: u64, metrics: Option<&StorageMetric
     })?;
     if torn {
         if let Some(metrics) = metrics {
-            metrics.log.torn.inc();
+            metrics.log.torn_writes.inc();
         }
         tracing::info!("the log ended with an unfinished write, which was never acknowledged");
     }
@@ -132,7 +132,7 @@ pub(super) fn identity_of(state: &State) -> Result<Option<Identity>, DecodeError
     state.value(IDENTITY).map(Identity::decode).transpose()
 }
 
-fn read_state(state: &State, reader: &Reader<Directory>) -> Result<Opened, String> {
+fn read_state(state: &State, reader: &Reader<Directory>) -> Result<LogSummary, String> {
     let what = |name: &'static str| move |error: DecodeError| format!("{name}: {error}");
     let log_id = |position: &Option<Position>| {
         let named = position.as_ref().filter(|position| !position.id.is_empty());
@@ -163,7 +163,7 @@ fn read_state(state: &State, reader: &Reader<Directory>) -> Result<Opened, Strin
     let last = last.transpose().map_err(|error| chain(&error))?;
     let membership = membership.map_err(|error| chain(&error))?;
     let entries = state.next - first_of(state);
-    let mut opened = Opened { vote, committed, last_purged, last, membership, sizes, identity, entries };
+    let mut opened = LogSummary { vote, committed, last_purged, last, membership, sizes, identity, entries };
     opened.committed = committed_in_log(opened.committed, opened.end());
     Ok(opened)
 }
@@ -178,7 +178,7 @@ impl SegmentLog {
         SegmentLog { preparer: None, ..self }
     }
 
-    pub(super) fn write(&mut self, changes: &[Change], thread: &Thread) -> io::Result<()> {
+    pub(super) fn write(&mut self, changes: &[Change], thread: &WriterStatus) -> io::Result<()> {
         if let Some(preparer) = self.preparer.take() {
             start(preparer)?;
         }
@@ -186,7 +186,7 @@ impl SegmentLog {
         thread.pulse.io(|| self.flush(thread))?;
         let (usage, metrics) = (self.log.usage(), &thread.metrics.log);
         metrics.segments.set(to_u64(usage.segments + usage.prepared));
-        metrics.late_segments.set(usage.late);
+        metrics.late_segments.set(usage.late_segments);
         Ok(())
     }
 
@@ -220,7 +220,7 @@ impl SegmentLog {
     }
 
     /// Waits while the disk is full. The node is read-only long before, so this concerns only the last few bytes, such as a vote.
-    fn flush(&mut self, thread: &Thread) -> io::Result<()> {
+    fn flush(&mut self, thread: &WriterStatus) -> io::Result<()> {
         loop {
             let error = match self.log.write(&mut self.batch) {
                 Ok(()) => break,
@@ -234,8 +234,8 @@ impl SegmentLog {
                 tracing::error!(error = %chain(&error), "the raft log waits for space on the disk");
                 thread.set_waiting(true);
             }
-            std::thread::sleep(LOOK_FOR_SPACE);
-            thread.pulse.repeat();
+            std::thread::sleep(SPACE_POLL_INTERVAL);
+            thread.pulse.record_retry();
         }
         thread.set_waiting(false);
         Ok(())
@@ -260,6 +260,6 @@ impl SegmentReader {
 
     pub(super) fn file_use(&self) -> FileUse {
         let usage = self.0.usage();
-        FileUse { used_bytes: usage.bytes.saturating_sub(usage.room), free_bytes: usage.room }
+        FileUse { used_bytes: usage.bytes.saturating_sub(usage.ready_bytes), free_bytes: usage.ready_bytes }
     }
 }

@@ -1,14 +1,14 @@
 //! The position of the log, which its writer thread and its readers share.
 
-use super::change::Thread;
-use super::opened::{Opened, committed_in_log};
-use super::patience::Patience;
+use super::change::WriterStatus;
+use super::election_grace::ElectionGrace;
 use super::segments::SegmentReader;
 use super::sizes::LogSizes;
+use super::summary::{LogSummary, committed_in_log};
 use super::tail::Tail;
 use crate::metrics::StorageMetrics;
 use crate::raft_types::{LogId, Vote};
-use crate::storage::commit_times::Moments;
+use crate::storage::commit_times::EntryTimes;
 use konsul_api::sync::lock;
 use std::collections::VecDeque;
 use std::io;
@@ -17,7 +17,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Instant;
 
 /// Appends whose time until a majority has them is measured concurrently. A leader without a majority may append more.
-const TAKEN_MAX: usize = 4096;
+const TIMED_APPENDS_MAX: usize = 4096;
 
 /// The state that the writer thread and the readers share.
 pub(super) struct Shared {
@@ -25,11 +25,11 @@ pub(super) struct Shared {
     /// The index of `committed`, readable without the lock.
     committed_index: AtomicU64,
     /// The times at which entries were committed.
-    pub(super) commits: Moments,
+    pub(super) commits: EntryTimes,
     /// Reads the log on disk; empty until there is a log.
     pub(super) disk: OnceLock<SegmentReader>,
-    pub(super) thread: Thread,
-    pub(super) patience: Patience,
+    pub(super) thread: WriterStatus,
+    pub(super) election_grace: ElectionGrace,
 }
 
 /// The state of the log that is known without reading the disk.
@@ -44,16 +44,16 @@ pub(super) struct Inner {
     pub(super) sizes: LogSizes,
     pub(super) failed: Option<String>,
     /// The last index of each uncommitted append that this node made as the leader, with the time of the append.
-    pub(super) taken: VecDeque<(u64, Instant)>,
+    pub(super) append_times: VecDeque<(u64, Instant)>,
 }
 
 impl Shared {
-    pub(super) fn new(opened: Opened, tail_bytes_max: usize, metrics: StorageMetrics) -> Shared {
+    pub(super) fn new(opened: LogSummary, tail_bytes_max: usize, metrics: StorageMetrics) -> Shared {
         let (durable, last) = (opened.last.map_or(0, |id| id.index), opened.end());
         let committed_index = AtomicU64::new(opened.committed.map_or(0, |id| id.index));
         Shared {
             committed_index,
-            commits: Moments::default(),
+            commits: EntryTimes::default(),
             disk: OnceLock::new(),
             inner: Mutex::new(Inner {
                 vote: opened.vote,
@@ -64,10 +64,10 @@ impl Shared {
                 tail: Tail::new(tail_bytes_max),
                 sizes: opened.sizes,
                 failed: None,
-                taken: VecDeque::new(),
+                append_times: VecDeque::new(),
             }),
-            thread: Thread::new(metrics),
-            patience: Patience::default(),
+            thread: WriterStatus::new(metrics),
+            election_grace: ElectionGrace::default(),
         }
     }
 
@@ -80,22 +80,22 @@ impl Shared {
         let index = committed.map_or(0, |id| id.index);
         let mut inner = self.lock();
         inner.committed = (committed, true);
-        while inner.taken.front().is_some_and(|(last, _)| *last <= index)
-            && let Some((_, since)) = inner.taken.pop_front()
+        while inner.append_times.front().is_some_and(|(last, _)| *last <= index)
+            && let Some((_, since)) = inner.append_times.pop_front()
         {
             self.thread.metrics.commits.observe(since.elapsed());
         }
         drop(inner);
         self.committed_index.fetch_max(index, Ordering::SeqCst);
-        self.commits.end(index, Moments::begin());
+        self.commits.end(index, EntryTimes::begin());
     }
 
     /// Starts measuring the time until a majority has these entries, if this node leads.
-    pub(super) fn take_in(&self, inner: &mut Inner, last: u64) {
-        if !self.thread.metrics.commits.count() {
-            inner.taken.clear();
-        } else if inner.taken.len() < TAKEN_MAX {
-            inner.taken.push_back((last, Instant::now()));
+    pub(super) fn start_commit_timer(&self, inner: &mut Inner, last: u64) {
+        if !self.thread.metrics.commits.is_recording() {
+            inner.append_times.clear();
+        } else if inner.append_times.len() < TIMED_APPENDS_MAX {
+            inner.append_times.push_back((last, Instant::now()));
         }
     }
 
@@ -120,7 +120,7 @@ impl Shared {
     }
 
     /// Provides the reader of the log on disk.
-    pub(super) fn show(&self, disk: SegmentReader) {
+    pub(super) fn set_reader(&self, disk: SegmentReader) {
         assert!(self.disk.set(disk).is_ok(), "a log is opened once");
     }
 
@@ -138,7 +138,7 @@ mod tests {
     fn a_committed_index_beyond_the_log_is_written_with_a_later_transaction() {
         let id = |index| Some(LogId::new(CommittedLeaderId { term: 1, node_id: 1 }, index));
         let metrics = StorageMetrics::default();
-        let shared = Shared::new(Opened::default(), 0, metrics);
+        let shared = Shared::new(LogSummary::default(), 0, metrics);
         shared.set_committed(id(9));
         assert_eq!(shared.take_committed(None), None);
         assert_eq!(shared.take_committed(id(4)), id(4));

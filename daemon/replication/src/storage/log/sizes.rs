@@ -44,12 +44,12 @@ impl LogSizes {
     }
 
     /// Returns the bytes of the entries after `index`.
-    pub(super) fn behind(&self, index: u64) -> u64 {
+    pub(super) fn bytes_after(&self, index: u64) -> u64 {
         self.marks.iter().rev().take_while(|mark| mark.first > index).map(|mark| mark.bytes).sum()
     }
 
     /// Returns the last index that must be purged so that the rest takes at most `bytes_max`.
-    pub(super) fn beyond(&self, bytes_max: u64) -> u64 {
+    pub(super) fn purge_index(&self, bytes_max: u64) -> u64 {
         let mut bytes = 0;
         for (at, mark) in self.marks.iter().enumerate().rev() {
             bytes += mark.bytes;
@@ -77,9 +77,9 @@ mod tests {
         let sizes = large(10);
         let one = STEP_BYTES;
         for (bytes_max, last_to_go) in [(10 * one, 0), (10 * one - 1, 1), (3 * one, 7), (one, 9), (one - 1, 9)] {
-            assert_eq!(sizes.beyond(bytes_max), last_to_go, "at most {bytes_max} bytes");
+            assert_eq!(sizes.purge_index(bytes_max), last_to_go, "at most {bytes_max} bytes");
         }
-        assert_eq!((sizes.behind(0), sizes.behind(7), sizes.behind(10)), (10 * one, 3 * one, 0));
+        assert_eq!((sizes.bytes_after(0), sizes.bytes_after(7), sizes.bytes_after(10)), (10 * one, 3 * one, 0));
     }
 
     #[test]
@@ -87,13 +87,13 @@ mod tests {
         let mut sizes = large(10);
         let one = STEP_BYTES;
         sizes.purge(4);
-        assert_eq!(sizes.behind(0), 6 * one);
+        assert_eq!(sizes.bytes_after(0), 6 * one);
         sizes.truncate_after(Some(7));
-        assert_eq!((sizes.behind(0), sizes.beyond(one)), (3 * one, 6));
+        assert_eq!((sizes.bytes_after(0), sizes.purge_index(one)), (3 * one, 6));
         sizes.push(8, 10);
-        assert_eq!(sizes.behind(7), 10);
+        assert_eq!(sizes.bytes_after(7), 10);
         sizes.truncate_after(None);
-        assert_eq!((sizes.behind(0), sizes.beyond(0)), (0, 0));
+        assert_eq!((sizes.bytes_after(0), sizes.purge_index(0)), (0, 0));
     }
 
     #[test]
@@ -101,7 +101,7 @@ mod tests {
         let mut sizes = LogSizes::default();
         (1..=100_000).for_each(|index| sizes.push(index, 100));
         assert!(sizes.marks.len() < 60, "{} marks", sizes.marks.len());
-        let kept = 100_000 - sizes.beyond(1 << 20);
+        let kept = 100_000 - sizes.purge_index(1 << 20);
         assert!((7_000..=10_500).contains(&kept), "{kept} entries of 100 bytes are kept in 1 MiB");
     }
 }

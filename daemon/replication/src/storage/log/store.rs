@@ -4,15 +4,15 @@
 //! receives the change, so a reader never sees less than was submitted.
 
 use super::change::Change;
-use super::patience::Patience;
+use super::election_grace::ElectionGrace;
 use super::segments::SegmentReader;
 use super::shared::Shared;
-use super::tail::weight;
+use super::tail::memory_bytes;
 use super::writer::Op;
 use crate::raft_types::{Entry, EntryPayload, IOFlushed, LogId, LogState, TypeConfig, Vote};
 use crate::storage::env::FileUse;
 use crate::storage::identity::Identity;
-use crate::systemd::Watched;
+use crate::systemd::WatchedThread;
 use konsul_api::number::to_u64;
 use openraft::storage::RaftLogStorage;
 use openraft::{OptionalSend, RaftLogReader};
@@ -42,7 +42,7 @@ pub struct LogReader {
 impl LogStore {
     /// Writes the identity of this node durably.
     pub(in crate::storage) async fn put_identity(&self, identity: &Identity) -> io::Result<()> {
-        self.ask(Change::Identity(identity.encode())).await
+        self.write_and_wait(Change::Identity(identity.encode())).await
     }
 
     /// Returns the entries `[start, end)`: at least one, and at most `bytes_max` bytes. Returns `None` if the first entry is no longer in
@@ -60,8 +60,8 @@ impl LogStore {
     }
 
     /// Returns the election grace period of this node, which each flush of a vote renews.
-    pub fn patience(&self) -> &Patience {
-        &self.shared.patience
+    pub fn election_grace(&self) -> &ElectionGrace {
+        &self.shared.election_grace
     }
 
     pub(in crate::storage) fn is_empty(&self) -> bool {
@@ -79,18 +79,18 @@ impl LogStore {
     }
 
     /// Returns the approximate bytes of the entries after `index`.
-    pub fn bytes_behind(&self, index: u64) -> u64 {
-        self.shared.lock().sizes.behind(index)
+    pub fn bytes_after(&self, index: u64) -> u64 {
+        self.shared.lock().sizes.bytes_after(index)
     }
 
     /// Returns the last index that must be purged so that the entries after it take at most `bytes_max`.
-    pub fn index_beyond(&self, bytes_max: u64) -> u64 {
-        self.shared.lock().sizes.beyond(bytes_max)
+    pub fn purge_index(&self, bytes_max: u64) -> u64 {
+        self.shared.lock().sizes.purge_index(bytes_max)
     }
 
     /// Returns the time at which openraft reported this entry as committed, if it is known.
     pub fn committed_at(&self, index: u64) -> Option<SystemTime> {
-        self.shared.commits.of(index).map(|(_, ended)| ended)
+        self.shared.commits.period_of(index).map(|(_, ended)| ended)
     }
 
     /// Returns how much of the log's files is in use. Space that was written ahead of use counts as free.
@@ -111,30 +111,30 @@ impl LogStore {
     /// Writes everything that is still only in memory, then ends the writer thread.
     pub async fn close(&self) -> io::Result<()> {
         self.stop_waiting();
-        self.ask(Change::Close).await
+        self.write_and_wait(Change::Close).await
     }
 
-    pub(super) async fn ask(&self, change: Change) -> io::Result<()> {
-        let (done, answer) = oneshot::channel();
+    pub(super) async fn write_and_wait(&self, change: Change) -> io::Result<()> {
+        let (done, response) = oneshot::channel();
         self.send(Op::Write { change, done })?;
-        answer.await.map_err(|_| self.stopped())?
+        response.await.map_err(|_| self.stopped())?
     }
 
     /// Returns a handle with which the supervisor checks that the writer thread makes progress.
-    pub fn watched(&self) -> Watched {
+    pub fn watched(&self) -> WatchedThread {
         let (pulse, queue) = (Arc::clone(&self.shared.thread.pulse), self.queue.clone());
-        let asked = Arc::clone(&pulse);
+        let requested = Arc::clone(&pulse);
         let poke = move || {
-            asked.ask();
+            requested.count_request();
             if queue.try_send(Op::Poke).is_err() {
-                asked.done(1);
+                requested.done(1);
             }
         };
-        Watched { pulse, poke: Box::new(poke) }
+        WatchedThread { pulse, poke: Box::new(poke) }
     }
 
     fn send(&self, op: Op) -> io::Result<()> {
-        self.shared.thread.pulse.ask();
+        self.shared.thread.pulse.count_request();
         self.queue.send(op).map_err(|_| self.stopped())
     }
 
@@ -158,7 +158,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = *vote;
-        self.shared.patience.flush_vote(vote.leader_id.term, self.ask(Change::Vote(vote))).await?;
+        self.shared.election_grace.flush_vote(vote.leader_id.term, self.write_and_wait(Change::Vote(vote))).await?;
         self.shared.lock().vote = Some(vote);
         Ok(())
     }
@@ -186,7 +186,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 inner.last = Some(entry.log_id);
             }
             if let Some(last) = entries.last() {
-                self.shared.take_in(&mut inner, last.log_id.index);
+                self.shared.start_commit_timer(&mut inner, last.log_id.index);
             }
         }
         self.send(Op::Append { entries, done: callback })
@@ -197,10 +197,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             let mut inner = self.shared.lock();
             inner.tail.truncate_after(last_log_id.map(|id| id.index));
             inner.sizes.truncate_after(last_log_id.map(|id| id.index));
-            inner.taken.clear();
+            inner.append_times.clear();
             inner.last = last_log_id.min(inner.last).max(inner.last_purged);
         }
-        self.ask(Change::Truncate(last_log_id)).await?;
+        self.write_and_wait(Change::Truncate(last_log_id)).await?;
         // The durable index changes only now: until the flush, the writer may still report older entries as durable.
         let mut inner = self.shared.lock();
         inner.durable = inner.durable.min(last_log_id.map_or(0, |id| id.index));
@@ -215,18 +215,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             inner.tail.purge(log_id.index);
             inner.sizes.purge(log_id.index);
         }
-        self.send(Op::Tell(Change::Purge(log_id)))
+        self.send(Op::WriteNoWait(Change::Purge(log_id)))
     }
 }
 
 /// Returns the approximate length of an entry's record.
 fn record_bytes(entry: &Entry) -> u64 {
-    const AROUND: usize = 24;
+    const OVERHEAD_BYTES: usize = 24;
     let payload = match &entry.payload {
         EntryPayload::Normal(proposal) => proposal.0.len(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 256,
     };
-    to_u64(AROUND + payload)
+    to_u64(OVERHEAD_BYTES + payload)
 }
 
 impl LogReader {
@@ -246,9 +246,9 @@ impl LogReader {
         };
         let (mut entries, complete) = self.read_disk(start, tail_first.min(end), bytes_max)?;
         if complete {
-            let mut bytes: usize = entries.iter().map(weight).sum();
+            let mut bytes: usize = entries.iter().map(memory_bytes).sum();
             newest.retain(|entry| {
-                bytes += weight(entry);
+                bytes += memory_bytes(entry);
                 bytes <= bytes_max
             });
             entries.append(&mut newest);
@@ -264,11 +264,11 @@ impl LogReader {
         disk.read(start, end, &mut |entry: Entry| {
             let index = entry.log_id.index;
             assert!(next.is_none_or(|next| next == index), "log has a hole: {next:?} is missing before {index}");
-            if bytes > 0 && bytes + weight(&entry) > bytes_max {
+            if bytes > 0 && bytes + memory_bytes(&entry) > bytes_max {
                 complete = false;
                 return ControlFlow::Break(());
             }
-            bytes += weight(&entry);
+            bytes += memory_bytes(&entry);
             next = Some(index + 1);
             entries.push(entry);
             ControlFlow::Continue(())

@@ -15,11 +15,11 @@ pub(super) struct Tail {
 }
 
 /// Returns the approximate memory of an entry: the payload plus the structures around it.
-pub(in crate::storage) fn weight(entry: &Entry) -> usize {
-    const AROUND: usize = 128;
+pub(in crate::storage) fn memory_bytes(entry: &Entry) -> usize {
+    const OVERHEAD_BYTES: usize = 128;
     match &entry.payload {
-        EntryPayload::Normal(proposal) => AROUND + proposal.0.len(),
-        EntryPayload::Blank | EntryPayload::Membership(_) => 4 * AROUND,
+        EntryPayload::Normal(proposal) => OVERHEAD_BYTES + proposal.0.len(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => 4 * OVERHEAD_BYTES,
     }
 }
 
@@ -42,7 +42,7 @@ impl Tail {
                 last.log_id.index
             );
         }
-        self.bytes += weight(&entry);
+        self.bytes += memory_bytes(&entry);
         self.entries.push_back(entry);
     }
 
@@ -66,7 +66,7 @@ impl Tail {
             if index.is_some_and(|keep| last.log_id.index <= keep) {
                 break;
             }
-            self.bytes -= weight(last);
+            self.bytes -= memory_bytes(last);
             self.entries.pop_back();
         }
     }
@@ -78,10 +78,10 @@ impl Tail {
         let mut bytes = 0;
         let mut found = Vec::new();
         for entry in self.entries.iter().skip(skip) {
-            if entry.log_id.index >= end || (bytes > 0 && bytes + weight(entry) > bytes_max) {
+            if entry.log_id.index >= end || (bytes > 0 && bytes + memory_bytes(entry) > bytes_max) {
                 break;
             }
-            bytes += weight(entry);
+            bytes += memory_bytes(entry);
             found.push(entry.clone());
         }
         found
@@ -89,7 +89,7 @@ impl Tail {
 
     fn pop_front(&mut self) {
         if let Some(entry) = self.entries.pop_front() {
-            self.bytes -= weight(&entry);
+            self.bytes -= memory_bytes(&entry);
         }
     }
 }
@@ -126,7 +126,7 @@ mod tests {
         let mut tail = Tail::new(usize::MAX);
         (1..=5).for_each(|i| tail.push(entry(i)));
         assert_eq!(indexes(&tail.range(2, 6, 1)), [2]);
-        assert_eq!(indexes(&tail.range(2, 6, 2 * weight(&entry(0)))), [2, 3]);
+        assert_eq!(indexes(&tail.range(2, 6, 2 * memory_bytes(&entry(0)))), [2, 3]);
         tail.truncate_after(Some(3));
         assert_eq!(indexes(&tail.range(2, 6, usize::MAX)), [2, 3]);
         tail.truncate_after(None);

@@ -1,6 +1,6 @@
 //! Tests the log of a node across several starts.
 
-use super::opened::Opened;
+use super::summary::LogSummary;
 use super::{lmdb, segments};
 use crate::raft_types::{CommittedLeaderId, Entry, EntryPayload, IOFlushed, LeaderId, LogId, LogState, Proposal, Vote};
 use crate::storage::tests::{open, refused};
@@ -22,7 +22,7 @@ fn vote() -> Vote {
 }
 
 fn identity() -> Identity {
-    Identity { cluster_id: [7; 16], node_id: 1, name: "n1".to_owned(), former: true, epoch: 2 }
+    Identity { cluster_id: [7; 16], node_id: 1, name: "n1".to_owned(), is_founder: true, epoch: 2 }
 }
 
 async fn append(storage: &mut Storage, indexes: std::ops::RangeInclusive<u64>, payload: EntryPayload) {
@@ -36,7 +36,7 @@ async fn indexes(storage: &Storage) -> Vec<u64> {
 
 /// Everything that the next start must read back.
 #[derive(Debug, PartialEq)]
-struct Facts {
+struct DurableState {
     log: LogState,
     vote: Option<Vote>,
     committed: Option<LogId>,
@@ -44,10 +44,10 @@ struct Facts {
     indexes: Vec<u64>,
 }
 
-async fn facts(storage: &mut Storage) -> Facts {
+async fn durable_state(storage: &mut Storage) -> DurableState {
     let log = storage.log.get_log_state().await.unwrap();
     let (vote, committed) = (storage.log.vote(), storage.log.read_committed().await.unwrap());
-    Facts { log, vote, committed, identity: storage.identity.clone(), indexes: indexes(storage).await }
+    DurableState { log, vote, committed, identity: storage.identity.clone(), indexes: indexes(storage).await }
 }
 
 async fn fill(storage: &mut Storage) {
@@ -60,15 +60,15 @@ async fn fill(storage: &mut Storage) {
 }
 
 /// Leaves the log of a node in a cluster of version 2, with the same content as [`fill`].
-async fn old(dir: &Path) {
+async fn write_lmdb_log(dir: &Path) {
     // The state was closed, too.
     open(dir).close().await.unwrap();
-    let log = Opened {
+    let log = LogSummary {
         vote: Some(vote()),
         committed: Some(id(25)),
         last_purged: Some(id(9)),
         identity: Some(identity()),
-        ..Opened::default()
+        ..LogSummary::default()
     };
     // Purged entries were deleted a little later.
     let payload = EntryPayload::Normal(Proposal(Bytes::from(vec![7; 1000])));
@@ -80,15 +80,15 @@ fn entries(indexes: std::ops::RangeInclusive<u64>, payload: &EntryPayload) -> Ve
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_is_found_again_as_it_was() {
+async fn a_log_is_unchanged_after_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let mut storage = open(dir.path());
     fill(&mut storage).await;
     storage.close().await.unwrap();
-    let before = facts(&mut storage).await;
+    let before = durable_state(&mut storage).await;
     drop(storage);
     let mut storage = open(dir.path());
-    assert_eq!(facts(&mut storage).await, before);
+    assert_eq!(durable_state(&mut storage).await, before);
     assert_eq!(indexes(&storage).await, (10..=30).collect::<Vec<_>>());
     append(&mut storage, 31..=32, EntryPayload::Blank).await;
     // Another process writes the log meanwhile.
@@ -102,18 +102,18 @@ async fn the_log_of_an_old_cluster_moves_into_segments() {
     let mut storage = open(new.path());
     fill(&mut storage).await;
     storage.close().await.unwrap();
-    let expected = facts(&mut storage).await;
+    let expected = durable_state(&mut storage).await;
     drop(storage);
-    old(dir.path()).await;
+    write_lmdb_log(dir.path()).await;
     assert_eq!(member_name(dir.path()).as_deref(), Some("n1"));
-    let looked = offline_recovery::look(dir.path()).unwrap();
+    let looked = offline_recovery::inspect_node(dir.path()).unwrap();
     assert_eq!((looked.identity, looked.last, looked.purged), (Some(identity()), Some(id(30)), Some(id(9))));
     // An earlier start was interrupted.
     fs::create_dir_all(dir.path().join("raft/log.tmp")).unwrap();
     fs::write(dir.path().join("raft/log.tmp/00000000000000000001.wal"), "half").unwrap();
     let mut storage = open(dir.path());
-    assert_eq!(facts(&mut storage).await, expected);
-    assert!(segments::is_there(&dir.path().join("raft")) && !dir.path().join("raft/log.tmp").exists());
+    assert_eq!(durable_state(&mut storage).await, expected);
+    assert!(segments::exists(&dir.path().join("raft")) && !dir.path().join("raft/log.tmp").exists());
     // An older version finds a file that is not an environment.
     let note = fs::read_to_string(dir.path().join("raft/data.mdb")).unwrap();
     assert!(note.contains("install the newer one"), "{note}");
@@ -121,17 +121,17 @@ async fn the_log_of_an_old_cluster_moves_into_segments() {
     storage.close().await.unwrap();
     drop(storage);
     assert_eq!(member_name(dir.path()).as_deref(), Some("n1"));
-    let looked = offline_recovery::look(dir.path()).unwrap();
+    let looked = offline_recovery::inspect_node(dir.path()).unwrap();
     assert_eq!((looked.identity, looked.last, looked.purged), (Some(identity()), Some(id(32)), Some(id(9))));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_move_that_was_interrupted_behind_the_rename_is_finished() {
+async fn a_conversion_that_was_interrupted_after_the_rename_is_finished() {
     const ENVIRONMENT: [&str; 2] = ["data.mdb", "lock.mdb"];
     // The old log is removed file by file, then the note is written.
     for left in [&ENVIRONMENT[..], &ENVIRONMENT[1..], &[]] {
         let dir = tempfile::tempdir().unwrap();
-        old(dir.path()).await;
+        write_lmdb_log(dir.path()).await;
         let (raft, kept) = (dir.path().join("raft"), dir.path().join("kept"));
         fs::create_dir(&kept).unwrap();
         for name in left {
@@ -139,14 +139,14 @@ async fn a_move_that_was_interrupted_behind_the_rename_is_finished() {
         }
         let mut storage = open(dir.path());
         storage.close().await.unwrap();
-        let before = facts(&mut storage).await;
+        let before = durable_state(&mut storage).await;
         drop(storage);
         fs::remove_file(raft.join("data.mdb")).unwrap();
         for name in left {
             fs::copy(kept.join(name), raft.join(name)).unwrap();
         }
         let mut storage = open(dir.path());
-        assert_eq!(facts(&mut storage).await, before, "{left:?} were left");
+        assert_eq!(durable_state(&mut storage).await, before, "{left:?} were left");
         let note = fs::read_to_string(raft.join("data.mdb"));
         assert!(note.is_ok_and(|note| note.contains("install the newer one")), "{left:?} were left");
         storage.close().await.unwrap();
@@ -154,7 +154,7 @@ async fn a_move_that_was_interrupted_behind_the_rename_is_finished() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_that_is_missing_is_not_begun_again() {
+async fn a_missing_log_is_not_recreated() {
     let dir = tempfile::tempdir().unwrap();
     let log = dir.path().join("raft/log");
     let mut storage = open(dir.path());
@@ -182,11 +182,11 @@ async fn an_unused_log_in_the_old_format_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let raft = dir.path().join("raft");
     // A node that waited for `konsulctl cluster join` left this.
-    lmdb::testing::write(&raft, &Opened::default(), &[]);
+    lmdb::testing::write(&raft, &LogSummary::default(), &[]);
     let mut storage = open(dir.path());
     assert_eq!(fs::read_dir(&raft).unwrap().count(), 0);
     storage.become_member(identity()).await.unwrap();
-    assert!(segments::is_there(&raft));
+    assert!(segments::exists(&raft));
     storage.close().await.unwrap();
 }
 
@@ -194,7 +194,7 @@ async fn an_unused_log_in_the_old_format_is_removed() {
 async fn a_commit_index_ahead_of_the_log_does_not_keep_a_node_from_starting() {
     let dir = tempfile::tempdir().unwrap();
     // A crash of the machine left this if the entries of a long queue were not written yet.
-    let log = Opened { committed: Some(id(9)), identity: Some(identity()), ..Opened::default() };
+    let log = LogSummary { committed: Some(id(9)), identity: Some(identity()), ..LogSummary::default() };
     lmdb::testing::write(&dir.path().join("raft"), &log, &entries(0..=5, &EntryPayload::Blank));
 
     let mut storage = open(dir.path());

@@ -6,7 +6,7 @@
 use super::change::Change;
 use super::disk::DiskLog;
 use super::shared::Shared;
-use super::tail::weight;
+use super::tail::memory_bytes;
 use crate::raft_types::{Entry, IOFlushed, LogId};
 use crate::telemetry::events;
 use std::io;
@@ -26,7 +26,7 @@ pub(super) enum Op {
         done: oneshot::Sender<io::Result<()>>,
     },
     /// A change whose caller does not wait.
-    Tell(Change),
+    WriteNoWait(Change),
     /// No change. The supervisor checks that the thread answers.
     Poke,
 }
@@ -44,16 +44,16 @@ pub(super) struct LogWriter {
     purged: Option<LogId>,
 }
 
-enum Done {
+enum Completion {
     Flushed(IOFlushed),
-    Answer(oneshot::Sender<io::Result<()>>),
+    Reply(oneshot::Sender<io::Result<()>>),
 }
 
 /// The operations that one write combines.
 #[derive(Default)]
-struct Collected {
+struct WriteBatch {
     changes: Vec<Change>,
-    done: Vec<Done>,
+    done: Vec<Completion>,
     ops: u64,
     entries: usize,
     bytes: usize,
@@ -61,7 +61,7 @@ struct Collected {
     close: bool,
 }
 
-impl Collected {
+impl WriteBatch {
     fn is_full(&self) -> bool {
         self.entries >= BATCH_ENTRIES_MAX || self.bytes >= BATCH_BYTES_MAX || self.close
     }
@@ -80,7 +80,7 @@ impl LogWriter {
     /// cannot be trusted after a failed flush, so the process must end.
     pub(super) fn run(self) {
         let pulse = Arc::clone(&self.shared.thread.pulse);
-        pulse.is_mine();
+        pulse.bind_thread();
         self.work();
         // The log was closed, or the node is about to stop.
         pulse.retire();
@@ -104,7 +104,7 @@ impl LogWriter {
                 metrics.log.batch_entries.observe(f64::from(u32::try_from(collected.entries).unwrap_or(u32::MAX)));
                 self.shared.set_durable(last);
             }
-            answer(collected.done);
+            complete_all(collected.done);
             self.shared.thread.pulse.done(collected.ops);
             if collected.close {
                 return;
@@ -114,14 +114,14 @@ impl LogWriter {
 
     fn write(&mut self, changes: &[Change]) -> io::Result<()> {
         if let Some(reader) = self.log.write(changes, &self.shared.thread)? {
-            self.shared.show(reader);
+            self.shared.set_reader(reader);
         }
         Ok(())
     }
 
     /// Takes the operations that wait, up to the limits of one write.
-    fn collect(&mut self, first: Op) -> Collected {
-        let mut collected = Collected::default();
+    fn collect(&mut self, first: Op) -> WriteBatch {
+        let mut collected = WriteBatch::default();
         let mut next = Some(first);
         while let Some(op) = next.take() {
             self.take(op, &mut collected);
@@ -138,20 +138,20 @@ impl LogWriter {
         collected
     }
 
-    fn take(&mut self, op: Op, collected: &mut Collected) {
+    fn take(&mut self, op: Op, collected: &mut WriteBatch) {
         collected.ops += 1;
         let mut change = match op {
             Op::Append { entries, done } => {
-                collected.done.push(Done::Flushed(done));
+                collected.done.push(Completion::Flushed(done));
                 collected.entries += entries.len();
-                collected.bytes += entries.iter().map(weight).sum::<usize>();
+                collected.bytes += entries.iter().map(memory_bytes).sum::<usize>();
                 Change::Append(entries)
             }
             Op::Write { change, done } => {
-                collected.done.push(Done::Answer(done));
+                collected.done.push(Completion::Reply(done));
                 change
             }
-            Op::Tell(change) => change,
+            Op::WriteNoWait(change) => change,
             Op::Poke => return,
         };
         match &mut change {
@@ -179,28 +179,28 @@ impl LogWriter {
         collected.changes.push(change);
     }
 
-    fn fail(self, error: &io::Error, done: Vec<Done>) {
+    fn fail(self, error: &io::Error, done: Vec<Completion>) {
         let message_id = events::LOG_FAILED;
         tracing::error!(message_id, %error, "cannot write the raft log; the node stops and acknowledges no more \
                                              writes");
         self.shared.fail(error);
         for done in done {
-            let told = io::Error::other(error.to_string());
+            let reported = io::Error::other(error.to_string());
             match done {
-                Done::Flushed(callback) => callback.io_completed(Err(told)),
+                Completion::Flushed(callback) => callback.io_completed(Err(reported)),
                 // The caller may be gone; the node stops anyway.
-                Done::Answer(to) => drop(to.send(Err(told))),
+                Completion::Reply(to) => drop(to.send(Err(reported))),
             }
         }
     }
 }
 
-fn answer(done: Vec<Done>) {
+fn complete_all(done: Vec<Completion>) {
     for done in done {
         match done {
-            Done::Flushed(callback) => callback.io_completed(Ok(())),
+            Completion::Flushed(callback) => callback.io_completed(Ok(())),
             // The caller may be gone; its change is durable anyway.
-            Done::Answer(to) => drop(to.send(Ok(()))),
+            Completion::Reply(to) => drop(to.send(Ok(()))),
         }
     }
 }

@@ -6,10 +6,10 @@
 //! writes each changed page with a system call, and the keys of a long transaction share most of their pages.
 
 use super::StateStore;
-use super::jobs::{Jobs, Run, RunItem};
+use super::jobs::{ApplyItem, ApplyItems, Jobs};
 use crate::raft_types::{EntryPayload, StoredMembership};
-use crate::storage::commit_times::Moments;
-use crate::storage::full_disk::fewer;
+use crate::storage::commit_times::EntryTimes;
+use crate::storage::full_disk::entries_for_attempt;
 use crate::storage::generation::is_damage;
 use crate::storage::{apply_view, codec};
 use crate::telemetry::chain;
@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 /// Upper bound of the results that wait for the commit. Beyond it, the callers are answered before more entries are applied.
 const RESULT_BYTES_MAX: usize = 16 << 20;
 /// How long a transaction takes further entries. A query that already waits for a key may be woken this much later.
-const OPEN_MAX: Duration = Duration::from_millis(20);
+const TXN_DURATION_MAX: Duration = Duration::from_millis(20);
 /// A transaction that changed fewer keys is committed at once.
 const BUSY_KEYS_MIN: usize = 16;
 
@@ -49,7 +49,7 @@ struct Committed {
 
 /// The entries that are not committed yet.
 struct Pending<'j> {
-    run: Run,
+    run: ApplyItems,
     jobs: &'j mut Jobs,
     /// Until when a transaction may wait for further entries.
     open_until: Instant,
@@ -58,11 +58,11 @@ struct Pending<'j> {
 impl StateStore {
     /// Applies the entries of all jobs, until the node stops.
     pub(super) fn apply_all(&self, mut jobs: Jobs) {
-        self.pulse.is_mine();
+        self.pulse.bind_thread();
         let mut ended = Instant::now();
         while let Some(run) = jobs.next() {
             // After a pause, no further entries are expected.
-            let open_until = ended + OPEN_MAX;
+            let open_until = ended + TXN_DURATION_MAX;
             let result = self.apply(Pending { run, jobs: &mut jobs, open_until });
             // A node that stops applies these entries after its next start.
             if let Err(error) = result
@@ -86,16 +86,16 @@ impl StateStore {
             let Committed { last, answered, outcomes, times, changes, at_check_point, took } = committed;
             self.facts.clock.applied(times);
             if changes.cluster {
-                self.read_facts(&apply_view::of(current.store(), &self.pulse)?)?;
+                self.read_facts(&apply_view::open(current.store(), &self.pulse)?)?;
             }
             if at_check_point {
-                self.check_points.reached(last, apply_view::of(current.store(), &self.pulse)?);
+                self.check_points.submit(last, apply_view::open(current.store(), &self.pulse)?);
             }
             // The session must be in the queue before its client is answered, because the client may renew it at once.
             self.session_times.changed(&changes.sessions);
             // The transaction is committed, so a caller that is answered now will read its own write.
             self.watches.publish(last, &changes);
-            let count = answered + answer(&mut pending.run[answered..], outcomes);
+            let count = answered + send_outcomes(&mut pending.run[answered..], outcomes);
             pending.run.drain(..count);
             self.metrics.store_commit_seconds.observe(took.as_secs_f64());
         }
@@ -113,15 +113,15 @@ impl StateStore {
         if batch.applied() < self.watches.applied() {
             return Err(StateError::Damaged { what: "it has lost its last commits" });
         }
-        let mut next = 0..fewer(run.len(), failed);
+        let mut next = 0..entries_for_attempt(run.len(), failed);
         let (last, outcomes) = loop {
             let Applied { last, outcomes, has_membership } = self.apply_each(&mut batch, &run[next.clone()])?;
             let Some(keys) = batch.only_changed_keys().filter(|_| !has_membership) else { break (last, outcomes) };
-            self.watches.answers(last);
-            next.start += answer(&mut run[next.clone()], outcomes);
+            self.watches.mark_acked(last);
+            next.start += send_outcomes(&mut run[next.clone()], outcomes);
             let may_wait = failed == 0 && next.is_empty() && keys >= BUSY_KEYS_MIN;
             took += resumed.elapsed();
-            let more = may_wait.then(|| jobs.more(*open_until, || self.watches.is_awaited(last)));
+            let more = may_wait.then(|| jobs.wait_for_more(*open_until, || self.watches.is_awaited(last)));
             resumed = Instant::now();
             let Some(more) = more.flatten() else { break (last, Vec::new()) };
             run.extend(more);
@@ -135,8 +135,8 @@ impl StateStore {
     }
 
     /// Applies entries until a check point or large results end the transaction, and stores the position of the last one.
-    fn apply_each(&self, batch: &mut Batch<'_>, entries: &[RunItem]) -> Result<Applied, StateError> {
-        let began = Moments::begin();
+    fn apply_each(&self, batch: &mut Batch<'_>, entries: &[ApplyItem]) -> Result<Applied, StateError> {
+        let began = EntryTimes::begin();
         let mut outcomes = Vec::with_capacity(entries.len());
         let mut membership = None;
         for (entry, responder) in entries {
@@ -162,7 +162,7 @@ impl StateStore {
         let last = Index::new(last.log_id.index);
         batch.set_position(last, &id.into_vec(), membership.as_deref())?;
         // The times must be known before the callers are answered, because they may read them.
-        self.applies.end(last.get(), began);
+        self.apply_times.end(last.get(), began);
         Ok(Applied { last, outcomes, has_membership: membership.is_some() })
     }
 
@@ -170,7 +170,7 @@ impl StateStore {
     fn fail(&self, error: StateError, mut jobs: Jobs) {
         let why = chain(&error);
         tracing::error!(error = why, "cannot apply to the state; the node stops");
-        self.note_newer(&error);
+        self.record_version_error(&error);
         // With damaged pages, another attempt would fail as well.
         if is_damage(&error) {
             self.generations.distrust(&why);
@@ -183,7 +183,7 @@ impl StateStore {
 }
 
 /// Sends the outcomes of the first entries to their callers. Returns their number.
-fn answer(entries: &mut [RunItem], outcomes: Vec<Outcome>) -> usize {
+fn send_outcomes(entries: &mut [ApplyItem], outcomes: Vec<Outcome>) -> usize {
     let count = outcomes.len();
     for ((_, responder), outcome) in entries.iter_mut().zip(outcomes) {
         if let Some(responder) = responder.take() {

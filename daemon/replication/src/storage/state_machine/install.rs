@@ -4,7 +4,7 @@ use super::{StateStore, position_of};
 use crate::metrics::SnapshotOp;
 use crate::raft_types::SnapshotMeta;
 use crate::storage::codec;
-use crate::storage::snapshot::{self, SnapshotError, Verified};
+use crate::storage::snapshot::{self, SnapshotError, VerifiedSnapshot};
 use crate::storage::snapshot_file::SnapshotFile;
 use konsul_state::{Batch, Changes, Index, StateError, Writer};
 use std::io;
@@ -13,11 +13,11 @@ use std::time::Instant;
 
 impl StateStore {
     /// Verifies a snapshot and gives its file the final name.
-    pub(super) fn adopt(&self, meta: &SnapshotMeta, file: SnapshotFile) -> io::Result<Verified> {
+    pub(super) fn adopt(&self, meta: &SnapshotMeta, file: SnapshotFile) -> io::Result<VerifiedSnapshot> {
         let path = file.path.clone();
         let read = if self.is_continued_by(&file)? {
             // This process has just written and synced the file.
-            snapshot::peek(&path).map(|peeked| Verified { file, ..peeked })
+            snapshot::peek(&path).map(|peeked| VerifiedSnapshot { file, ..peeked })
         } else {
             snapshot::verify(&path, Some(&self.metrics))
         };
@@ -37,7 +37,7 @@ impl StateStore {
     }
 
     /// Replaces the content with that of a verified snapshot. After a crash, either the old or the new content is in use.
-    fn install(&self, verified: &Verified) -> io::Result<()> {
+    fn install(&self, verified: &VerifiedSnapshot) -> io::Result<()> {
         let index = verified.meta.last_log_id.map_or(Index::ZERO, |id| Index::new(id.index));
         if self.is_continued_by(&verified.file)? {
             self.continue_at(index, &verified.meta).map_err(io::Error::other)?;
@@ -54,18 +54,18 @@ impl StateStore {
         let current = self.current.load_full();
         let mut batch = current.store().batch()?;
         batch.raise_lock_indexes(index)?;
-        end_at(batch, meta)
+        commit_at(batch, meta)
     }
 
     /// Fills a new state with the content of the snapshot, and uses it instead of the current one.
-    fn replace(&self, verified: &Verified) -> io::Result<()> {
+    fn replace(&self, verified: &VerifiedSnapshot) -> io::Result<()> {
         let old = self.current.load_full();
-        let fresh = self.generations.fresh(Some(&old)).map_err(io::Error::other)?;
+        let fresh = self.generations.create_empty(Some(&old)).map_err(io::Error::other)?;
         snapshot::load(verified, fresh.store(), &self.metrics).map_err(|error| {
-            self.note_newer(&error);
+            self.record_version_error(&error);
             io::Error::other(error)
         })?;
-        fresh.store().batch().and_then(|batch| end_at(batch, &verified.meta)).map_err(io::Error::other)?;
+        fresh.store().batch().and_then(|batch| commit_at(batch, &verified.meta)).map_err(io::Error::other)?;
         let fresh = self.generations.adopt(fresh).map_err(io::Error::other)?;
         let keep = self.generations.path_of(&fresh);
         self.current.store(Arc::new(fresh));
@@ -74,7 +74,7 @@ impl StateStore {
     }
 
     /// Installs a verified snapshot, and offers it to followers. Returns `false` if the disk has no space for it beside the old content.
-    pub(super) fn install_if_room(&self, verified: Verified) -> io::Result<bool> {
+    pub(super) fn install_if_space(&self, verified: VerifiedSnapshot) -> io::Result<bool> {
         let started = Instant::now();
         let installed = self.install(&verified);
         let full_disk = self.generations.full_disk();
@@ -89,7 +89,7 @@ impl StateStore {
             self.generations.remove_others(Some(&self.generations.path_of(&current))).map_err(io::Error::other)?;
             return Ok(false);
         }
-        full_disk.note_room();
+        full_disk.clear_waiting();
         self.metrics.snapshots.count(SnapshotOp::Install, installed.is_ok(), started.elapsed());
         installed?;
         self.set_newest(verified);
@@ -99,7 +99,7 @@ impl StateStore {
 }
 
 /// Commits the batch with the position of the snapshot.
-fn end_at(mut batch: Batch<'_>, meta: &SnapshotMeta) -> Result<(), StateError> {
+fn commit_at(mut batch: Batch<'_>, meta: &SnapshotMeta) -> Result<(), StateError> {
     let Some(last) = meta.last_log_id else { return Ok(()) };
     let mut id = Writer::new();
     codec::put_log_id(&mut id, &last);

@@ -1,7 +1,7 @@
 //! The way from openraft to the apply thread, which can take the next entries while its transaction is still open.
 
 use crate::raft_types::{Entry, TypeConfig};
-use crate::systemd::{Pulse, Watched};
+use crate::systemd::{Pulse, WatchedThread};
 use openraft::storage::ApplyResponder;
 use std::io;
 use std::sync::Arc;
@@ -11,12 +11,12 @@ use std::time::Instant;
 use tokio::sync::oneshot;
 
 /// An entry, with the caller that waits for its outcome.
-pub(super) type RunItem = (Entry, Option<ApplyResponder<TypeConfig>>);
-pub(super) type Run = Vec<RunItem>;
+pub(super) type ApplyItem = (Entry, Option<ApplyResponder<TypeConfig>>);
+pub(super) type ApplyItems = Vec<ApplyItem>;
 
 /// Entries to apply. A job without entries is done when all earlier ones are committed.
 struct Job {
-    run: Run,
+    items: ApplyItems,
     done: oneshot::Sender<io::Result<()>>,
 }
 
@@ -51,52 +51,52 @@ impl JobSender {
     }
 
     /// Waits until the entries are applied. They may be committed a little later.
-    pub(super) async fn apply(&self, run: Run) -> io::Result<()> {
-        let (done, answer) = oneshot::channel();
+    pub(super) async fn apply(&self, items: ApplyItems) -> io::Result<()> {
+        let (done, response) = oneshot::channel();
         let ended = || io::Error::other("the apply thread has ended");
-        self.pulse.ask();
-        self.queue.send(Job { run, done }).map_err(|_| ended())?;
+        self.pulse.count_request();
+        self.queue.send(Job { items, done }).map_err(|_| ended())?;
         self.thread.unpark();
-        answer.await.map_err(|_| ended())?
+        response.await.map_err(|_| ended())?
     }
 
     /// Waits until all applied entries are committed.
     pub(super) async fn commit(&self) -> io::Result<()> {
-        self.apply(Run::new()).await
+        self.apply(ApplyItems::new()).await
     }
 
     /// Returns a handle with which the supervisor checks that the apply thread makes progress.
-    pub(super) fn watched(&self) -> Watched {
+    pub(super) fn watched(&self) -> WatchedThread {
         let JobSender { queue, pulse, .. } = self.clone();
         let poke = move || {
-            pulse.ask();
-            if queue.try_send(Job { run: Run::new(), done: oneshot::channel().0 }).is_err() {
+            pulse.count_request();
+            if queue.try_send(Job { items: ApplyItems::new(), done: oneshot::channel().0 }).is_err() {
                 pulse.done(1);
             }
         };
-        Watched { pulse: Arc::clone(&self.pulse), poke: Box::new(poke) }
+        WatchedThread { pulse: Arc::clone(&self.pulse), poke: Box::new(poke) }
     }
 }
 
 impl Jobs {
     /// Waits for the next job. Returns `None` if the node stops.
-    pub(super) fn next(&mut self) -> Option<Run> {
-        let Job { run, done } = self.queue.recv().ok()?;
+    pub(super) fn next(&mut self) -> Option<ApplyItems> {
+        let Job { items, done } = self.queue.recv().ok()?;
         self.done = Some(done);
-        Some(run)
+        Some(items)
     }
 
     /// Reports that the entries so far are applied, and waits for further ones for the same transaction. Returns `None` if the caller has to
     /// commit: at `until`, for a job without entries, or as soon as `is_needed` holds. A thread that makes it hold must unpark this one.
-    pub(super) fn more(&mut self, until: Instant, is_needed: impl Fn() -> bool) -> Option<Run> {
+    pub(super) fn wait_for_more(&mut self, until: Instant, is_needed: impl Fn() -> bool) -> Option<ApplyItems> {
         while let Some(left) = until.checked_duration_since(Instant::now()).filter(|_| !is_needed()) {
             self.report(Ok(()));
             match self.queue.try_recv() {
-                Ok(Job { run, done }) => {
+                Ok(Job { items, done }) => {
                     // The supervisor sees one unfinished job until the commit.
                     self.pulse.done(1);
                     self.done = Some(done);
-                    return Some(run).filter(|run| !run.is_empty());
+                    return Some(items).filter(|items| !items.is_empty());
                 }
                 Err(TryRecvError::Empty) => thread::park_timeout(left),
                 Err(TryRecvError::Disconnected) => break,
@@ -123,7 +123,7 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
     use std::time::Duration;
 
-    fn run() -> Run {
+    fn run() -> ApplyItems {
         let log_id = LogId::new(CommittedLeaderId { term: 1, node_id: 1 }, 1);
         vec![(Entry { log_id, payload: EntryPayload::Blank }, None)]
     }
@@ -135,7 +135,7 @@ mod tests {
         let sender = JobSender::start(Pulse::new("apply"), move |mut jobs| {
             let until = Instant::now() + Duration::from_secs(3600);
             while let Some(mut run) = jobs.next() {
-                while let Some(more) = jobs.more(until, || IS_NEEDED.load(Ordering::SeqCst)) {
+                while let Some(more) = jobs.wait_for_more(until, || IS_NEEDED.load(Ordering::SeqCst)) {
                     run.extend(more);
                 }
                 committed.send(run.len()).unwrap();

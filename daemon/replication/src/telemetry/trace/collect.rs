@@ -20,12 +20,12 @@ use tokio::task::JoinHandle;
 /// Capacity of the queue of the sender. A span takes about a kilobyte.
 const QUEUE_MAX: usize = 4096;
 /// Time limit for sending the remaining spans when the process ends.
-const FLUSH: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The collector of this process, which has only one, as it has one log.
-static COLLECTING: OnceLock<Collecting> = OnceLock::new();
+static PIPELINE: OnceLock<Pipeline> = OnceLock::new();
 
-struct Collecting {
+struct Pipeline {
     tracer: SdkTracer,
     /// The tracer works only as long as its provider exists.
     _provider: SdkTracerProvider,
@@ -92,29 +92,29 @@ pub fn start(config: &TraceConfig, collector: impl Collector, runtime: &Handle) 
         .with_attribute(KeyValue::new("service.instance.id", config.node.clone()))
         .build();
     let (queue, spans) = mpsc::channel(QUEUE_MAX);
-    let (flushes, asked) = mpsc::unbounded_channel();
+    let (flushes, requested) = mpsc::unbounded_channel();
     let sampler = Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(config.sample_ratio)));
-    let sender = runtime.spawn(Sender::new(config.endpoint.clone(), collector, &resource).run(spans, asked));
+    let sender = runtime.spawn(Sender::new(config.endpoint.clone(), collector, &resource).run(spans, requested));
     let provider = SdkTracerProvider::builder()
         .with_sampler(sampler)
         .with_resource(resource)
         .with_span_processor(Queue(queue))
         .build();
     let tracer = provider.tracer("konsuld");
-    COLLECTING.get_or_init(|| Collecting { tracer, _provider: provider, flushes, _sender: sender });
+    PIPELINE.get_or_init(|| Pipeline { tracer, _provider: provider, flushes, _sender: sender });
 }
 
 pub fn is_on() -> bool {
-    COLLECTING.get().is_some()
+    PIPELINE.get().is_some()
 }
 
-/// Waits until all spans are sent, but not longer than `FLUSH`. Called before the process ends.
+/// Waits until all spans are sent, but not longer than `FLUSH_TIMEOUT`. Called before the process ends.
 pub fn flush() {
-    let Some(collecting) = COLLECTING.get() else { return };
-    let (done, told) = std::sync::mpsc::channel();
+    let Some(collecting) = PIPELINE.get() else { return };
+    let (done, reported) = std::sync::mpsc::channel();
     if collecting.flushes.send(done).is_ok() {
         // The process ends in any case, even if this times out.
-        let _ = told.recv_timeout(FLUSH);
+        let _ = reported.recv_timeout(FLUSH_TIMEOUT);
     }
 }
 
@@ -140,7 +140,7 @@ pub(super) fn past(parent: Parent, name: &'static str, began: SystemTime, ended:
 }
 
 fn start_span(context: &Context, builder: SpanBuilder) -> Option<Span> {
-    let span = builder.start_with_context(&COLLECTING.get()?.tracer, context);
+    let span = builder.start_with_context(&PIPELINE.get()?.tracer, context);
     span.is_recording().then_some(Span(span))
 }
 

@@ -21,9 +21,9 @@ use tokio::time::{error::Elapsed, sleep, timeout};
 /// Maximum number of spans in one request.
 const BATCH_MAX: usize = 512;
 /// How long the first span of a batch waits for others.
-const COLLECT: Duration = Duration::from_secs(1);
+const BATCH_DELAY: Duration = Duration::from_secs(1);
 /// Time limit of one request with its response.
-const SEND_MAX: Duration = Duration::from_secs(5);
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Receives a message when all spans are sent.
 type Flush = std::sync::mpsc::Sender<()>;
@@ -36,8 +36,8 @@ enum SendError {
     Status { status: u16 },
     #[error("it refused {spans} spans")]
     Refused { spans: u64 },
-    #[error("no response within {} s", SEND_MAX.as_secs())]
-    Late(#[source] Elapsed),
+    #[error("no response within {} s", SEND_TIMEOUT.as_secs())]
+    TimedOut(#[source] Elapsed),
 }
 
 /// The state of the sending task.
@@ -55,9 +55,13 @@ impl<C: Collector> Sender<C> {
     }
 
     /// Sends spans as long as the process lives.
-    pub(super) async fn run(mut self, mut spans: mpsc::Receiver<SpanData>, mut asked: mpsc::UnboundedReceiver<Flush>) {
+    pub(super) async fn run(
+        mut self,
+        mut spans: mpsc::Receiver<SpanData>,
+        mut requested: mpsc::UnboundedReceiver<Flush>,
+    ) {
         loop {
-            let (mut batch, flush) = collect(&mut spans, &mut asked).await;
+            let (mut batch, flush) = collect(&mut spans, &mut requested).await;
             if flush.is_some() {
                 while let Ok(span) = spans.try_recv() {
                     batch.push(span);
@@ -78,9 +82,9 @@ impl<C: Collector> Sender<C> {
         let request =
             ExportTraceServiceRequest { resource_spans: group_spans_by_resource_and_scope(batch, &self.resource) };
         let body = Bytes::from(request.encode_to_vec());
-        let sent = match timeout(SEND_MAX, self.collector.post(body)).await {
-            Ok(answer) => answer.map_err(SendError::Send).and_then(accepted),
-            Err(late) => Err(SendError::Late(late)),
+        let sent = match timeout(SEND_TIMEOUT, self.collector.post(body)).await {
+            Ok(response) => response.map_err(SendError::Send).and_then(check_response),
+            Err(late) => Err(SendError::TimedOut(late)),
         };
         let lost = match &sent {
             Ok(()) => 0,
@@ -106,11 +110,11 @@ impl<C: Collector> Sender<C> {
 /// request.
 async fn collect(
     spans: &mut mpsc::Receiver<SpanData>,
-    asked: &mut mpsc::UnboundedReceiver<Flush>,
+    requested: &mut mpsc::UnboundedReceiver<Flush>,
 ) -> (Vec<SpanData>, Option<Flush>) {
     let mut batch = Vec::new();
     tokio::select! {
-        flush = asked.recv() => return (batch, flush),
+        flush = requested.recv() => return (batch, flush),
         _ = spans.recv_many(&mut batch, BATCH_MAX) => {}
     }
     let fill = async {
@@ -120,20 +124,20 @@ async fn collect(
         }
     };
     let flush = tokio::select! {
-        flush = asked.recv() => flush,
+        flush = requested.recv() => flush,
         () = fill => None,
-        () = sleep(COLLECT) => None,
+        () = sleep(BATCH_DELAY) => None,
     };
     (batch, flush)
 }
 
 /// Returns an error if the collector did not accept all spans of a request.
-fn accepted((status, body): (u16, Bytes)) -> Result<(), SendError> {
+fn check_response((status, body): (u16, Bytes)) -> Result<(), SendError> {
     if !(200..300).contains(&status) {
         return Err(SendError::Status { status });
     }
     // Some collectors answer with text. All spans count as accepted then.
-    let partly = ExportTraceServiceResponse::decode(body).ok().and_then(|answer| answer.partial_success);
+    let partly = ExportTraceServiceResponse::decode(body).ok().and_then(|response| response.partial_success);
     match partly.and_then(|partly| u64::try_from(partly.rejected_spans).ok()) {
         Some(spans) if spans > 0 => Err(SendError::Refused { spans }),
         Some(_) | None => Ok(()),
@@ -146,13 +150,15 @@ mod tests {
     use opentelemetry_proto::tonic::collector::trace::v1::ExportTracePartialSuccess;
 
     #[test]
-    fn an_answer_may_refuse_a_part_of_the_spans() {
-        let answer = |rejected_spans| {
+    fn the_collector_may_reject_some_of_the_spans() {
+        let response = |rejected_spans| {
             let partial_success = Some(ExportTracePartialSuccess { rejected_spans, error_message: String::new() });
             Bytes::from(ExportTraceServiceResponse { partial_success }.encode_to_vec())
         };
-        assert!(accepted((200, answer(0))).is_ok() && accepted((202, Bytes::from_static(b"thanks"))).is_ok());
-        assert!(matches!(accepted((200, answer(3))), Err(SendError::Refused { spans: 3 })));
-        assert!(matches!(accepted((503, Bytes::new())), Err(SendError::Status { status: 503 })));
+        assert!(
+            check_response((200, response(0))).is_ok() && check_response((202, Bytes::from_static(b"thanks"))).is_ok()
+        );
+        assert!(matches!(check_response((200, response(3))), Err(SendError::Refused { spans: 3 })));
+        assert!(matches!(check_response((503, Bytes::new())), Err(SendError::Status { status: 503 })));
     }
 }

@@ -67,7 +67,7 @@ impl Aged {
     pub(crate) fn into_response(self) -> Response<Body> {
         let mut response = self.answer.map(Body::Whole);
         let meta = response.headers_mut();
-        let contact = Contact::aged(self.known_leader, self.age);
+        let contact = Contact::with_age(self.known_leader, self.age);
         headers::contact_meta(meta, contact);
         meta.insert(AGE, HeaderValue::from(self.age.as_secs()));
         if let Some(cache) = meta.get_mut(name::CACHE) {

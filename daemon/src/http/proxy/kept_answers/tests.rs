@@ -23,7 +23,7 @@ fn indexed(index: u64) -> Response<Body> {
 
 /// Returns the same response from a server that has not heard a leader for this time.
 fn without_leader(mut answer: Response<Body>, lag: Duration) -> Response<Body> {
-    let contact = Contact::aged(false, lag);
+    let contact = Contact::with_age(false, lag);
     headers::contact_meta(answer.headers_mut(), contact);
     answer
 }

@@ -13,7 +13,7 @@ const LONG: usize = 200_000;
 
 /// Creates some thousand keys, one of them with a long value.
 fn state(dir: &Path) -> Scratch {
-    let scratch = Scratch::make(dir).unwrap();
+    let scratch = Scratch::create(dir).unwrap();
     let keys: Vec<String> = (0..3_000).map(|n| format!("t/{n:04}")).collect();
     let long = vec![b'x'; LONG];
     let value = |key: &String| if key == "t/1500" { &long[..] } else { &b"value"[..] };

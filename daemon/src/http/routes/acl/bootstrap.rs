@@ -12,7 +12,7 @@ use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, Upload};
 use crate::http::rights;
 use crate::raft::Consistency;
-use konsul_api::acl::{Bootstrapped, Mode, Token};
+use konsul_api::acl::{BootstrapResponse, Mode, Token};
 use konsul_state::{AclToken, AclWrite, EnableAcl, MANAGEMENT, View};
 use uuid::Uuid;
 
@@ -80,5 +80,5 @@ pub(super) async fn bootstrap(context: &Context, request: &ApiRequest<'_>, body:
     let index = made?.index.get();
     let token = Token { create_index: index, modify_index: index, ..shown(&view, &row)? };
     let token = Token { secret_id: secret_id.clone(), ..token };
-    Ok(secret(request, &Bootstrapped { id: secret_id, token }))
+    Ok(secret(request, &BootstrapResponse { id: secret_id, token }))
 }

@@ -15,7 +15,7 @@ use crate::http::protocol::upload::{self, Limit, Upload};
 use crate::http::rights;
 use crate::raft::Consistency;
 use hyper::header::HeaderValue;
-use konsul_api::acl::{Administration, Authorization, Mode, ModeAnswer, ModeRequest};
+use konsul_api::acl::{Administration, Authorization, Mode, ModeRequest, ModeResponse};
 use konsul_api::text::hex;
 use konsul_api::time::rfc3339;
 use konsul_state::{AclMode, AclWrite, Level, Resource, View};
@@ -55,11 +55,11 @@ async fn known(context: &Context) -> Result<View, ApiError> {
     context.view(consistency).await
 }
 
-async fn answer(context: &Context) -> Result<ModeAnswer, ApiError> {
+async fn answer(context: &Context) -> Result<ModeResponse, ApiError> {
     let view = known(context).await?;
     let cluster = Sha256::digest(context.cluster.consensus.identity().cluster_id);
-    let administration = if view.acl_is_hosts_only()? { Administration::Hosts } else { Administration::Everyone };
-    Ok(ModeAnswer {
+    let administration = if view.is_local_admin_only()? { Administration::Hosts } else { Administration::Everyone };
+    Ok(ModeResponse {
         mode: shown_mode(view.acl_mode()?),
         bootstrapped: view.acl_bootstrapped()?.is_some(),
         administration,
@@ -147,8 +147,8 @@ pub(super) async fn refusals(context: &Context, request: &ApiRequest<'_>) -> Api
 /// Parses a permission such as `key` and `read`.
 pub(super) fn right(resource: &str, access: &str) -> Result<(Resource, Level), ApiError> {
     let unknown = |what: &str, word: &str| ApiError::bad_request(format!("{what} {word:?} is unknown"));
-    let kind = Resource::of_word(resource).ok_or_else(|| unknown("Resource", resource))?;
-    Ok((kind, Level::of_word(access).ok_or_else(|| unknown("Access", access))?))
+    let kind = Resource::from_word(resource).ok_or_else(|| unknown("Resource", resource))?;
+    Ok((kind, Level::from_word(access).ok_or_else(|| unknown("Access", access))?))
 }
 
 /// Reports which of the listed permissions a token has. Consul's web interface calls this.

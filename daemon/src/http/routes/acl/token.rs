@@ -374,9 +374,9 @@ pub(super) async fn who(context: &Context, request: &ApiRequest<'_>) -> ApiResul
         }
         for row in rows {
             let secret = (row.accessor != ANONYMOUS).then_some(&row.secret);
-            let Some(holder) = view.acl_holder(secret, &datacenter)? else { continue };
+            let Some(holder) = view.acl_resolve(secret, &datacenter)? else { continue };
             let is_valid = holder.expires_ms == 0 || now_ms < holder.expires_ms;
-            if is_valid && holder.rights.allows(resource, &name, level) {
+            if is_valid && holder.permissions.allows(resource, &name, level) {
                 tokens.push(Token { secret_id: String::new(), ..shown(view, &row)? });
             }
         }

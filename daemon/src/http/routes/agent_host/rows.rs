@@ -187,7 +187,7 @@ fn check_role(view: &View, datacenter: &str, service: &str) -> Result<(), ApiErr
     if view.acl_mode()? != AclMode::On {
         return Ok(());
     }
-    let rights = view.acl_role_rights(ROLE, datacenter)?;
+    let rights = view.acl_role_permissions(ROLE, datacenter)?;
     if rights.is_none_or(|rights| rights.allows(Resource::Service, service.as_bytes(), Level::Write)) {
         return Ok(());
     }
@@ -275,7 +275,7 @@ fn contacts_of(context: &Context) -> Result<Contacts, ApiError> {
     let members = context.cluster.consensus.status().members.into_iter();
     let servers: Vec<String> = members.map(|member| member.peer.info.rpc).filter(|rpc| !rpc.is_empty()).collect();
     let view = context.cluster.consensus.state().view()?;
-    let revoked = view.rights_taken()?;
+    let revoked = view.revocation_index()?;
     let of_dns = context.cluster.access.guard(Caller::of(Principal::Dns), &view)?.agent_rights();
     let digest = rows_hash(&serde_json::to_vec(&of_dns).expect("permissions are JSON"));
     let dns_rights = u64::from_le_bytes(std::array::from_fn(|at| digest[at]));

@@ -268,7 +268,7 @@ impl JsonType<'_> for CheckStatus {
         if word.is_empty() {
             return Ok(CheckStatus::default());
         }
-        CheckStatus::of_word(&word).ok_or_else(|| Wrong::invalid(value, format!("Invalid check status: '{word}'")))
+        CheckStatus::from_word(&word).ok_or_else(|| Wrong::invalid(value, format!("Invalid check status: '{word}'")))
     }
 
     fn schema() -> Schema {

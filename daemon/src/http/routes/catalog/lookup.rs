@@ -237,7 +237,7 @@ mod tests {
     #[test]
     fn a_query_that_a_change_wakes_reads_only_few_rows_on_a_thread_that_serves_requests() {
         let dir = tempfile::tempdir().unwrap();
-        let scratch = Scratch::make(dir.path()).unwrap();
+        let scratch = Scratch::create(dir.path()).unwrap();
         let (view, limits) = (scratch.store().view().unwrap(), LiveLimits::new(HttpLimits::none()));
         for (rows, seen, is_read_at_once) in [(800, 0, true), (800, 8, false), (3, 8, true), (800, 9, true)] {
             let query = LookupQuery { lookup: Rows(rows), pretty: false };

@@ -5,7 +5,7 @@ use crate::http::context::Context;
 use crate::http::protocol::error::ApiError;
 use crate::raft::Consistency;
 use crate::watch::Topic;
-use konsul_state::{VERSION_OF_SESSIONS, Watched};
+use konsul_state::{VERSION_OF_SESSIONS, WatchKind};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -19,8 +19,8 @@ pub(crate) async fn wait(context: &Context, host: &str) -> Result<(), ApiError> 
     }
     context.cluster.consensus.check_version(VERSION_OF_SESSIONS)?;
     let until = Instant::now() + REGISTERED_WITHIN;
-    let topic = Topic::key(Watched::Nodes, host.to_ascii_lowercase().as_bytes());
-    let mut watch = context.cluster.consensus.watches().on(vec![topic]);
+    let topic = Topic::key(WatchKind::Nodes, host.to_ascii_lowercase().as_bytes());
+    let mut watch = context.cluster.consensus.watches().subscribe(vec![topic]);
     // Without a leader, this read waits for one, and then returns the error.
     while !is_there(context, host, Consistency::Leader).await? {
         if timeout_at(until, watch.changed()).await.is_err() {

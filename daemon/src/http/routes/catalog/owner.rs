@@ -10,7 +10,7 @@ use crate::http::context::Context;
 use crate::http::protocol::error::ApiError;
 use crate::raft::Consistency;
 use konsul_state::{
-    CatalogOp, CatalogRow, CatalogVerb, DecodeError, HostRows, StateError, TxnAnswer, TxnFailure, TxnOp, View,
+    CatalogOp, CatalogRow, CatalogVerb, DecodeError, HostRows, StateError, TxnFailure, TxnOp, TxnOutcome, View,
 };
 
 /// The end of the error of a `cas` whose row has another index.
@@ -95,7 +95,7 @@ impl ReplacedRows {
 
 impl KeepingTxn<'_> {
     /// Returns the response to the operations of the client; `None`: a row has changed since it was read, and nothing was written.
-    pub(crate) fn answer(&self, answer: TxnAnswer) -> Option<TxnAnswer> {
+    pub(crate) fn answer(&self, answer: TxnOutcome) -> Option<TxnOutcome> {
         let of_client = |TxnFailure { op, what }| {
             let at = usize::try_from(op).ok()?.checked_sub(self.conditions)?;
             let was_created = self.creations.contains(&at) && what.ends_with(STALE);
@@ -187,7 +187,7 @@ mod tests {
     impl State {
         fn new() -> State {
             let dir = tempfile::tempdir().unwrap();
-            let mut state = State { scratch: Scratch::make(dir.path()).unwrap(), index: 0, _dir: dir };
+            let mut state = State { scratch: Scratch::create(dir.path()).unwrap(), index: 0, _dir: dir };
             state.apply(&Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_OF_SESSIONS }));
             let row = CatalogRow::Node(Node { name: "n1", address: "10.0.0.1", ..Node::default() });
             state.write(&[TxnOp::Catalog(CatalogOp { verb: Set, row })]).unwrap();
@@ -204,13 +204,13 @@ mod tests {
             outcome
         }
 
-        fn write(&mut self, ops: &[TxnOp<'_>]) -> TxnAnswer {
+        fn write(&mut self, ops: &[TxnOp<'_>]) -> TxnOutcome {
             let Outcome::Txn(answer) = self.apply(&Command::Txn(ops.to_vec())) else { panic!("{ops:?}") };
             answer
         }
 
         /// Writes as a client. The host makes the changes in `meanwhile` after the rows were read.
-        fn keeping(&mut self, ops: &[TxnOp<'_>], meanwhile: &[TxnOp<'_>]) -> Option<TxnAnswer> {
+        fn keeping(&mut self, ops: &[TxnOp<'_>], meanwhile: &[TxnOp<'_>]) -> Option<TxnOutcome> {
             let replaced = ReplacedRows::of(&self.scratch.store().view().unwrap(), ops, |_| Ok(true)).unwrap();
             self.write(meanwhile).unwrap();
             let txn = replaced.txn(ops).unwrap();

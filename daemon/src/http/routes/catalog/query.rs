@@ -8,7 +8,9 @@ use crate::acl::Guard;
 use crate::http::filter::Filter;
 use crate::http::protocol::json::{list, string};
 use crate::watch::Topic;
-use konsul_state::{CatalogTable, Check, CheckStatus, Index, Instance, Node, Row, Service, StateError, View, Watched};
+use konsul_state::{
+    CatalogTable, Check, CheckStatus, Index, Instance, Node, Row, Service, StateError, View, WatchKind,
+};
 use std::collections::{BTreeMap, HashSet};
 use std::ops::ControlFlow;
 
@@ -50,13 +52,13 @@ fn is_id(name: &str) -> bool {
 }
 
 /// Returns the topic of a whole table.
-fn all(table: Watched) -> Topic {
+fn all(table: WatchKind) -> Topic {
     Topic::prefix(table, b"")
 }
 
 /// Returns the topics of a query about all hosts, services and checks.
 pub(crate) fn of_everything() -> Vec<Topic> {
-    [Watched::Nodes, Watched::Services, Watched::Checks].map(all).into()
+    [WatchKind::Nodes, WatchKind::Services, WatchKind::Checks].map(all).into()
 }
 
 /// Returns the index of the newest change of a host, service or check.
@@ -69,26 +71,26 @@ pub(crate) fn newest_index(view: &View) -> Result<Index, StateError> {
 /// Returns the topics that a query about one service depends on.
 pub(crate) fn of_service(name: &str) -> Vec<Topic> {
     let name = name.to_ascii_lowercase();
-    [Watched::Services, Watched::Checks].map(|table| Topic::key(table, name.as_bytes())).into()
+    [WatchKind::Services, WatchKind::Checks].map(|table| Topic::key(table, name.as_bytes())).into()
 }
 
 impl Lookup for CatalogLookup {
     fn topics(&self) -> Vec<Topic> {
         match &self.what {
-            What::Nodes => vec![all(Watched::Nodes)],
-            What::Services if !self.depends_on_hosts() => vec![all(Watched::Services)],
-            What::Services => vec![all(Watched::Services), all(Watched::Nodes)],
+            What::Nodes => vec![all(WatchKind::Nodes)],
+            What::Services if !self.depends_on_hosts() => vec![all(WatchKind::Services)],
+            What::Services => vec![all(WatchKind::Services), all(WatchKind::Nodes)],
             What::Service { name } | What::Checked { name, .. } | What::ChecksOfService { name } => of_service(name),
             What::Node { name } | What::NodeServices { name } if is_id(name) => {
-                vec![all(Watched::Nodes), all(Watched::Services)]
+                vec![all(WatchKind::Nodes), all(WatchKind::Services)]
             }
             What::Node { name } | What::NodeServices { name } => {
-                vec![Topic::key(Watched::Nodes, name.to_ascii_lowercase().as_bytes()), all(Watched::Services)]
+                vec![Topic::key(WatchKind::Nodes, name.to_ascii_lowercase().as_bytes()), all(WatchKind::Services)]
             }
             What::ChecksInState { .. } if self.choice.depends_on_hosts() => {
-                vec![all(Watched::Checks), all(Watched::Nodes)]
+                vec![all(WatchKind::Checks), all(WatchKind::Nodes)]
             }
-            What::ChecksOfNode { .. } | What::ChecksInState { .. } => vec![all(Watched::Checks)],
+            What::ChecksOfNode { .. } | What::ChecksInState { .. } => vec![all(WatchKind::Checks)],
         }
     }
 

@@ -7,8 +7,8 @@ use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::route::{Handler, Method, Route, RouteBuilder};
 use crate::telemetry::chain;
-use crate::tls::{Facts, fingerprint};
-use konsul_api::ca::{CaAuthority, CaRotation, CaStage, CaStatus, RotationBlocker};
+use crate::tls::{CertInfo, fingerprint};
+use konsul_api::ca::{CaInfo, CaRotation, CaStage, CaStatus, RotationBlocker};
 use konsul_api::text::hex;
 use konsul_api::time::rfc3339;
 
@@ -45,11 +45,11 @@ async fn status(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     Ok(request.serialized(&CaStatus { authorities, rotating: !record.is_settled(), waiting }))
 }
 
-fn describe(generation: &Generation, shown: &Shown) -> CaAuthority {
+fn describe(generation: &Generation, shown: &Shown) -> CaInfo {
     let Generation { number, stage, certificate, sealing_key, .. } = generation;
-    let validity = Facts::of(certificate).map(|facts| facts.validity);
+    let validity = CertInfo::of(certificate).map(|facts| facts.validity);
     let (from, until) = validity.map_or((0, 0), |validity| (validity.not_before_ms, validity.not_after_ms));
-    CaAuthority {
+    CaInfo {
         number: *number,
         stage: match stage {
             Stage::Active => CaStage::Active,

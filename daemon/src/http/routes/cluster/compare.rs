@@ -3,8 +3,8 @@
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::route::{Handler, Method, Route, RouteBuilder};
-use crate::raft::{Compared, Comparison};
-use konsul_api::cluster::{CompareAnswer, ComparedMember};
+use crate::raft::{Comparison, MemberDigest};
+use konsul_api::cluster::{CompareResponse, ComparedMember};
 use konsul_api::time::rfc3339;
 
 pub(crate) const ROUTES: &[Route] = &[RouteBuilder::cluster(
@@ -19,15 +19,15 @@ async fn compare(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     Ok(request.serialized(&answer(comparison)))
 }
 
-fn answer(comparison: Comparison) -> CompareAnswer {
-    let member = |Compared { id, name, voter, digest, fenced }| {
+fn answer(comparison: Comparison) -> CompareResponse {
+    let member = |MemberDigest { id, name, voter, digest, fenced }| {
         let (digest, why) = match digest {
             Ok(digest) => (Some(digest.to_string()), None),
             Err(why) => (None, Some(why)),
         };
         ComparedMember { id, name, voter, digest, why, fenced }
     };
-    CompareAnswer {
+    CompareResponse {
         index: comparison.index.get(),
         at: rfc3339(comparison.at_ms),
         same: !comparison.differs(),

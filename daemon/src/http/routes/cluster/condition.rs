@@ -64,7 +64,7 @@ impl Conditions {
         if status.contact.is_leader {
             return Conditions::of_leader(status);
         }
-        Conditions::reached(status.node.id, consensus.reach().await)
+        Conditions::reached(status.node.id, consensus.reachability().await)
     }
 
     pub(super) fn of_leader(status: &Status) -> Conditions {

@@ -13,7 +13,7 @@ use crate::http::rights::only_for_administrators;
 use crate::http::route::{Handler, Method, RequestBody, Route, RouteBuilder, done};
 use crate::http::servers::Servers as _;
 use hyper::Response;
-use konsul_api::cluster::{EnteredAnswer, JoinClusterRequest};
+use konsul_api::cluster::{JoinClusterRequest, JoinedResponse};
 
 pub(crate) const ROUTES: &[Route] = &[
     RouteBuilder::cluster(Method::Post, "/v1/cluster/init", "Form a new cluster, on a node without a cluster").handler(
@@ -159,5 +159,5 @@ async fn enter(waiting: &WaitingNode, request: &ApiRequest<'_>, wish: EntryKind)
 fn entered(request: &ApiRequest<'_>, host: &Host, found: &Entered, restarts: bool) -> Response<Body> {
     let cluster_id = uuid::Uuid::from_bytes(found.cluster_id).to_string();
     let (node_id, name) = (found.node_id, host.node_name.clone());
-    request.serialized(&EnteredAnswer { cluster_id, node_id, name, restarts })
+    request.serialized(&JoinedResponse { cluster_id, node_id, name, restarts })
 }

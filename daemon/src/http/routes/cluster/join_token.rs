@@ -14,11 +14,11 @@ use crate::http::protocol::upload::{self, Limit, Upload};
 use crate::http::route::{Acl, Handler, Method, PRETTY, Param, Reads, RequestBody, Route, RouteBuilder};
 use crate::raft::Consistency;
 use crate::telemetry::chain;
-use crate::tls::Facts;
+use crate::tls::CertInfo;
 use hyper::header::CACHE_CONTROL;
 use konsul_api::audit::AuditRow;
 use konsul_api::join_token::{
-    JoinRole, JoinTokenAnswer, JoinTokenInfo, JoinTokenRequest, JoinTokenRevoked, JoinTokenState, JoinTokenUse,
+    JoinRole, JoinTokenInfo, JoinTokenRequest, JoinTokenResponse, JoinTokenRevoked, JoinTokenState, JoinTokenUse,
 };
 use konsul_api::time::millis;
 use konsul_api::time::rfc3339;
@@ -159,8 +159,8 @@ async fn create(context: &Context, request: &ApiRequest<'_>, body: Upload) -> Ap
     Ok(response)
 }
 
-fn answer(token: &Token, wish: &NewJoinToken, expires_ms: u64) -> JoinTokenAnswer {
-    JoinTokenAnswer {
+fn answer(token: &Token, wish: &NewJoinToken, expires_ms: u64) -> JoinTokenResponse {
+    JoinTokenResponse {
         token: token.render(),
         id: token.id().to_string(),
         role: wish.role,
@@ -186,7 +186,7 @@ async fn pin(context: &Context) -> Result<[u8; 32], ApiError> {
     };
     let unreadable = |error: &dyn std::error::Error| ApiError::Unexpected { what: format!("the record `ca`: {error}") };
     let record = CaRecord::decode(record).map_err(|error| unreadable(&error))?;
-    let facts = Facts::of(&record.active().certificate).map_err(|error| unreadable(&error))?;
+    let facts = CertInfo::of(&record.active().certificate).map_err(|error| unreadable(&error))?;
     Ok(facts.spki_sha256)
 }
 

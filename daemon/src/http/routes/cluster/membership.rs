@@ -8,7 +8,7 @@ use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::protocol::upload::{self, Limit, Upload};
 use crate::http::route::{Handler, Method, RequestBody, Route, RouteBuilder};
-use crate::raft::{Done, MembershipDone, MembershipError, MembershipOp, MembershipRequest};
+use crate::raft::{Completion, MembershipError, MembershipOp, MembershipOutcome, MembershipRequest};
 use konsul_api::cluster as api;
 use konsul_state::RemoveAgent;
 
@@ -79,7 +79,7 @@ pub(crate) async fn bring_about(
     context: &Context,
     api_request: &ApiRequest<'_>,
     request: MembershipRequest,
-) -> Result<MembershipDone, MembershipError> {
+) -> Result<MembershipOutcome, MembershipError> {
     let consensus = &context.cluster.consensus;
     let attempt = |what: String| Attempt::begin(context, api_request, event_of(request.op), what);
     let forced = if request.force { " by force" } else { "" };
@@ -107,16 +107,24 @@ fn event_of(op: MembershipOp) -> &'static str {
 }
 
 /// Returns the response after the removal of an agent.
-pub(crate) fn removed_agent(name: String) -> api::MembershipAnswer {
-    answer(MembershipDone { id: 0, name, done: Done::Now, voters: 0, tolerance: 0 })
+pub(crate) fn removed_agent(name: String) -> api::MembershipResponse {
+    answer(MembershipOutcome { id: 0, name, done: Completion::Now, voters: 0, tolerance: 0 })
 }
 
-fn answer(done: MembershipDone) -> api::MembershipAnswer {
-    let MembershipDone { id, name, done, voters, tolerance } = done;
+fn answer(done: MembershipOutcome) -> api::MembershipResponse {
+    let MembershipOutcome { id, name, done, voters, tolerance } = done;
     let (already, pending) = match done {
-        Done::Now => (false, None),
-        Done::Already => (true, None),
-        Done::Later(why) => (false, Some(why)),
+        Completion::Now => (false, None),
+        Completion::Already => (true, None),
+        Completion::Later(why) => (false, Some(why)),
     };
-    api::MembershipAnswer { id, name, done: pending.is_none(), already, pending, voters, failure_tolerance: tolerance }
+    api::MembershipResponse {
+        id,
+        name,
+        done: pending.is_none(),
+        already,
+        pending,
+        voters,
+        failure_tolerance: tolerance,
+    }
 }

@@ -22,8 +22,8 @@ use crate::telemetry::chain;
 use condition::Conditions;
 use konsul_api::ca::OwnCertificate;
 use konsul_api::cluster::{
-    Agents, ClusterStatus, DigestAnswer, Leader, Listener, Member, NodeStatus, Role, SnapshotAnswer, TransferAnswer,
-    TransferRequest,
+    Agents, ClusterStatus, DigestResponse, Leader, Listener, Member, NodeStatus, Role, SnapshotResponse,
+    TransferRequest, TransferResponse,
 };
 use konsul_api::number::{majority, to_u64};
 use konsul_api::text::hex;
@@ -110,14 +110,14 @@ async fn digest(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         Ok::<_, StateError>((index, view.digest()?))
     });
     let (index, digest) = digested.await??;
-    Ok(request.serialized(&DigestAnswer { index: index.get(), digest: digest.to_string() }))
+    Ok(request.serialized(&DigestResponse { index: index.get(), digest: digest.to_string() }))
 }
 
 /// Builds a snapshot of this node's state, so that its log can be purged.
 async fn snapshot(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let info = context.cluster.consensus.snapshot().await?;
     let sha256 = hex(&info.sha256);
-    Ok(request.serialized(&SnapshotAnswer { index: info.index, term: info.term, bytes: info.bytes, sha256 }))
+    Ok(request.serialized(&SnapshotResponse { index: info.index, term: info.term, bytes: info.bytes, sha256 }))
 }
 
 async fn transfer(context: &Context, api_request: &ApiRequest<'_>, body: Upload) -> ApiResult {
@@ -126,7 +126,7 @@ async fn transfer(context: &Context, api_request: &ApiRequest<'_>, body: Upload)
         .map_err(|why| ApiError::bad_request(format!("transfer request: {why}; send {{\"to\": \"<node>\"}}")))?;
     let moved = audited::transfer(context, api_request, request.to.as_deref()).await;
     let (from, to, took) = moved.map_err(ApiError::Transfer)?;
-    Ok(api_request.serialized(&TransferAnswer { from: leader_of(from), to: leader_of(to), took_ms: millis(took) }))
+    Ok(api_request.serialized(&TransferResponse { from: leader_of(from), to: leader_of(to), took_ms: millis(took) }))
 }
 
 /// The status of a node that is in no cluster yet.
@@ -171,7 +171,7 @@ pub(crate) async fn describe(context: &Context) -> ClusterStatus {
         member.encryption = certificates.encryption(member.id).map(|encryption| encryption.as_str().to_owned());
         member.behind_ms = match conditions.of(member.id).and_then(|known| known.last_index) {
             Some(_) if member.lag == Some(0) => Some(0),
-            Some(last) => raft::behind(consensus, last).map(millis),
+            Some(last) => raft::lag_time(consensus, last).map(millis),
             None => None,
         };
     }
@@ -200,7 +200,7 @@ fn of_raft(status: raft::Status, conditions: &Conditions) -> ClusterStatus {
     let mut voters = status.voter_sets.iter().flatten().peekable();
     // While the membership changes, a single failure may stop the cluster, which three settled voters would survive. So it is not healthy
     // yet.
-    let healthy = status.settled && voters.peek().is_some() && voters.all(can_vote);
+    let healthy = status.is_membership_stable && voters.peek().is_some() && voters.all(can_vote);
     ClusterStatus {
         cluster_id: status.cluster_id.map(|id| uuid::Uuid::from_bytes(id).to_string()).unwrap_or_default(),
         has_quorum: status.contact.known_leader,
@@ -290,10 +290,10 @@ mod tests {
             commit_index: 9,
             applied_index: 9,
             snapshot_index: 0,
-            contact: raft::Contact { is_leader: true, ..raft::Contact::aged(true, Duration::ZERO) },
+            contact: raft::Contact { is_leader: true, ..raft::Contact::with_age(true, Duration::ZERO) },
             leader: Some(members[0].peer.clone()),
             voter_sets: vec![members.iter().filter(|m| m.voter).map(|m| m.peer.id).collect()],
-            settled: true,
+            is_membership_stable: true,
             membership_index: 5,
             members,
             read_only: None,
@@ -323,13 +323,13 @@ mod tests {
         let members: Vec<_> = (1..=3).map(|id| member(id, true, Some(0), 0)).collect();
         let mut status = seen_by_leader(members);
         status.voter_sets = vec![BTreeSet::from([1, 2]), BTreeSet::from([1, 2, 3])];
-        status.settled = false;
+        status.is_membership_stable = false;
         let changing = told_by_leader(status.clone());
         assert_eq!((changing.failure_tolerance, changing.healthy), (0, Some(false)));
         status.voter_sets.remove(0);
         let uncommitted = told_by_leader(status.clone());
         assert_eq!((uncommitted.failure_tolerance, uncommitted.healthy), (1, Some(false)));
-        status.settled = true;
+        status.is_membership_stable = true;
         assert_eq!(told_by_leader(status).healthy, Some(true));
     }
 

@@ -8,11 +8,11 @@ use crate::http::audited::Attempt;
 use crate::http::context::{ApiRequest, Context};
 use crate::http::protocol::error::{ApiError, ApiResult};
 use crate::http::route::{Handler, Method, Route, RouteBuilder};
-use crate::raft::{self, MemberProgram, UpgradeError};
+use crate::raft::{self, MemberBinary, UpgradeError};
 use konsul_api::cluster::RestartPermit;
 use konsul_api::time::rfc3339;
-use konsul_api::upgrade::{FinalizeAnswer, UpgradeMember, UpgradeStatus};
-use konsul_state::version_brings;
+use konsul_api::upgrade::{FinalizeResponse, UpgradeMember, UpgradeStatus};
+use konsul_state::version_features;
 use std::collections::BTreeMap;
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -41,23 +41,23 @@ async fn status(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     Ok(request.serialized(&UpgradeStatus {
         cluster_version: now,
         newest,
-        brings: (now + 1..=newest).filter_map(version_brings).map(str::to_owned).collect(),
-        blocked: state.blocked(),
+        brings: (now + 1..=newest).filter_map(version_features).map(str::to_owned).collect(),
+        blocked: state.blockers(),
         members: state.members.into_iter().map(|program| member(program, &skews)).collect(),
     }))
 }
 
-fn member(MemberProgram { peer, voter, program }: MemberProgram, skews: &BTreeMap<u64, u64>) -> UpgradeMember {
-    let (found, why) = match program {
-        Ok(program) => (Some(program), None),
+fn member(MemberBinary { peer, voter, binary }: MemberBinary, skews: &BTreeMap<u64, u64>) -> UpgradeMember {
+    let (found, why) = match binary {
+        Ok(binary) => (Some(binary), None),
         Err(why) => (None, Some(why)),
     };
-    let understands = found.as_ref().map(|program| program.understands);
+    let understands = found.as_ref().map(|binary| binary.supported);
     UpgradeMember {
         id: peer.id,
         name: peer.info.name,
         voter,
-        version: found.map(|program| program.version),
+        version: found.map(|binary| binary.version),
         oldest: understands.map(|(oldest, _)| oldest),
         newest: understands.map(|(_, newest)| newest),
         clock_skew_ms: skews.get(&peer.id).copied(),
@@ -81,7 +81,7 @@ async fn finalize(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         UpgradeError::Propose(error) => ApiError::from(error),
         UpgradeError::Blocked { .. } => ApiError::conflict(error.to_string()),
     })?;
-    Ok(request.serialized(&FinalizeAnswer { from, to }))
+    Ok(request.serialized(&FinalizeResponse { from, to }))
 }
 
 /// Reserves the restart for this node, so that no other node restarts at the same time.

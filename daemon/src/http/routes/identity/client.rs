@@ -9,7 +9,7 @@ use crate::http::rights;
 use crate::issuer::{Client, ClientChange};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use konsul_api::identity::{Client as Shown, ClientRequest, Deleted};
+use konsul_api::identity::{Client as Shown, ClientRequest, DeleteResponse};
 use konsul_api::time::rfc3339;
 use ring::rand::{SecureRandom as _, SystemRandom};
 
@@ -90,7 +90,7 @@ pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiRe
     let (tenant, id) = names(request)?;
     let deleted = context.cluster.issuer.delete_client(tenant, id);
     audited(context, request, format!("client {tenant}/{id} deleted"), deleted).await?;
-    Ok(request.serialized(&Deleted { deleted: id.to_owned() }))
+    Ok(request.serialized(&DeleteResponse { deleted: id.to_owned() }))
 }
 
 pub(super) async fn add_secret(context: &Context, request: &ApiRequest<'_>) -> ApiResult {

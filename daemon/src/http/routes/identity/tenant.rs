@@ -9,7 +9,7 @@ use crate::http::protocol::upload::Upload;
 use crate::issuer::{Key, KeySet, NewTenant, Rotation, Stage, Tenant};
 use crate::telemetry::chain;
 use hyper::Uri;
-use konsul_api::identity::{Deleted, KeyStage, RotationRequest, Tenant as Shown, TenantKey, TenantRequest};
+use konsul_api::identity::{DeleteResponse, KeyStage, RotationRequest, Tenant as Shown, TenantKey, TenantRequest};
 use konsul_api::time::rfc3339;
 use std::time::Duration;
 
@@ -100,7 +100,7 @@ pub(super) async fn change(context: &Context, request: &ApiRequest<'_>, upload: 
 pub(super) async fn delete(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
     let name = name(request)?;
     audited(context, request, format!("tenant {name} deleted"), context.cluster.issuer.delete_tenant(name)).await?;
-    Ok(request.serialized(&Deleted { deleted: name.to_owned() }))
+    Ok(request.serialized(&DeleteResponse { deleted: name.to_owned() }))
 }
 
 pub(super) async fn rotate(context: &Context, request: &ApiRequest<'_>, upload: Upload) -> ApiResult {

@@ -10,9 +10,9 @@ use crate::http::route::{Acl, Handler, Method, Param, RequestBody, Route, RouteB
 use crate::http::routes::kv;
 use crate::http::routes::kv::command_cost;
 use crate::raft::Consistency;
-use konsul_api::batch::BatchAnswer;
+use konsul_api::batch::BatchResponse;
 use konsul_api::number::to_u64;
-use konsul_state::{Command, Keep, KvBatch, KvBatchOutcome, KvWrite, View};
+use konsul_state::{Command, KeepHistory, KvBatch, KvBatchOutcome, KvWrite, View};
 use std::borrow::Cow;
 
 pub(crate) const ROUTES: &[Route] = &[route(Method::Put), route(Method::Post)];
@@ -100,7 +100,8 @@ async fn write(context: &Context, api_request: &ApiRequest<'_>, body: Upload) ->
         command_cost::check(context, &Command::Batch(batch.clone())).await?;
     }
     let is_undoable = api_request.query.has("undoable");
-    let changes = context.changes(api_request).keeping(if is_undoable { Keep::Required } else { Keep::Usual });
+    let changes =
+        context.changes(api_request).keeping(if is_undoable { KeepHistory::Required } else { KeepHistory::Usual });
     if is_undoable {
         check_undoable(context, api_request, &batch).await?;
     }
@@ -112,7 +113,7 @@ async fn write(context: &Context, api_request: &ApiRequest<'_>, body: Upload) ->
     let committed = committed.map_err(ApiError::conflict_if_refused)?;
     let KvBatchOutcome { applied, results } = committed.outcome;
     let undone = atomic && results.contains(&false);
-    let mut response = api_request.serialized(&BatchAnswer { applied, index: committed.index.get(), results });
+    let mut response = api_request.serialized(&BatchResponse { applied, index: committed.index.get(), results });
     if undone {
         *response.status_mut() = status::UNDONE;
     }

@@ -2,9 +2,9 @@
 //! import would otherwise fill a list, and a deleted prefix could only be put back key by key.
 
 use crate::acl::Guard;
-use konsul_api::history::{ChangeGroup, ChangeKind as Kind, ChangePlace, KeyChange, OldValue, Writer, WriterKind};
+use konsul_api::history::{ChangeCursor, ChangeGroup, ChangeKind as Kind, KeyChange, OldValue, Writer, WriterKind};
 use konsul_api::kv::NOTIFICATIONS;
-use konsul_state::{Author, ChangeKind, StateError, View, Written};
+use konsul_state::{Author, ChangeKind, StateError, View, WriteInfo};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use uuid::Uuid;
@@ -80,7 +80,7 @@ impl Group<'_> {
             keys: u64::try_from(self.keys.len()).expect("usize is at most 64 bits"),
             names: self.keys.iter().take(NAMED_MAX).map(|key| text(key)).collect(),
             folder: text(self.folder()),
-            oldest: ChangePlace {
+            oldest: ChangeCursor {
                 index: self.oldest.written.index.get(),
                 key: text(key),
                 key_base64: if std::str::from_utf8(key).is_ok() { Vec::new() } else { key.to_vec() },
@@ -149,7 +149,7 @@ pub(crate) fn described(
 }
 
 /// Describes the client that wrote something.
-pub(crate) fn writer(view: &View, written: &Written<'_>) -> Result<Writer, StateError> {
+pub(crate) fn writer(view: &View, written: &WriteInfo<'_>) -> Result<Writer, StateError> {
     Ok(match written.author {
         Author::Unknown => Writer { kind: WriterKind::Unknown, id: String::new(), name: String::new() },
         Author::Restore => Writer { kind: WriterKind::Restore, id: String::new(), name: String::new() },
@@ -175,7 +175,7 @@ mod tests {
     const ANNA: Author<'_> = Author::User(8);
 
     fn change<'k>(key: &'k str, kind: ChangeKind, index: u64, author: Author<'k>) -> konsul_state::KeyChange<'k> {
-        let written = Written { index: Index::new(index), time_ms: Some(index * 1_000), author };
+        let written = WriteInfo { index: Index::new(index), time_ms: Some(index * 1_000), author };
         konsul_state::KeyChange { key: key.as_bytes(), kind, written, old: None }
     }
 

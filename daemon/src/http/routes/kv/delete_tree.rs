@@ -6,7 +6,7 @@ use crate::http::protocol::error::ApiError;
 use crate::http::read::large::Workers;
 use crate::http::rights::Changes;
 use crate::raft::{Committed, Consensus, Consistency, NotCommitted};
-use konsul_state::{Keep, KvBatch, KvWrite, Part, Proposal, STEP_KEYS_MAX};
+use konsul_state::{KeepHistory, KvBatch, KvWrite, Part, Proposal, STEP_KEYS_MAX};
 use std::time::Duration;
 
 /// Up to this number, the thread that serves the request counts the keys itself.
@@ -54,7 +54,7 @@ impl Steps {
     async fn run(mut self) -> Result<bool, ApiError> {
         while let Some(parts) = self.next().await? {
             // The history keeps a deletion whole or not at all, and it has no space for one with several steps.
-            self.changes = self.changes.clone().keeping(Keep::Nothing);
+            self.changes = self.changes.clone().keeping(KeepHistory::Nothing);
             let ops = parts.iter().map(Part::deletion).collect();
             let index = self.propose(&KvBatch { atomic: false, ops }).await?.index;
             self.is_begun = true;

@@ -13,7 +13,7 @@ use crate::http::read::query::{Answer, Large, Query, ReadResult};
 use crate::http::route::{Acl, Handler, Method, PRETTY, Param, Reads, Route, RouteBuilder};
 use crate::watch::Topic;
 use konsul_api::history::{History, KeyChange};
-use konsul_state::{ForgetHistory, Index, Level, Resource, StateError, View, Watched};
+use konsul_state::{ForgetHistory, Index, Level, Resource, StateError, View, WatchKind};
 use std::sync::Arc;
 
 pub(crate) const ROUTES: &[Route] = &[
@@ -105,8 +105,8 @@ fn list(query: &QueryString<'_>) -> Result<List, ApiError> {
 impl Query for HistoryQuery {
     fn topics(&self) -> Vec<Topic> {
         vec![match self.list {
-            Some(_) => Topic::prefix(Watched::Kv, &self.path),
-            None => Topic::key(Watched::Kv, &self.path),
+            Some(_) => Topic::prefix(WatchKind::Kv, &self.path),
+            None => Topic::key(WatchKind::Kv, &self.path),
         }]
     }
 
@@ -252,13 +252,13 @@ mod tests {
     use super::*;
     use crate::http::HttpLimits;
     use crate::storage::Scratch;
-    use konsul_api::acl::{AgentRights, AgentRule};
+    use konsul_api::acl::{AgentPermissions, AgentRule};
     use konsul_state::{Command, FormCluster, KvWrite, VERSION_OF_AGENTS};
 
     #[test]
     fn a_client_sees_no_difference_between_a_prefix_with_hidden_changes_and_one_without() {
         let dir = tempfile::tempdir().unwrap();
-        let scratch = Scratch::make(dir.path()).unwrap();
+        let scratch = Scratch::create(dir.path()).unwrap();
         let commands = [
             Command::Form(FormCluster { cluster_id: [7; 16], version: VERSION_OF_AGENTS }),
             Command::Kv(KvWrite::Set { key: b"payroll/salaries", value: b"1", flags: 0 }),
@@ -277,7 +277,8 @@ mod tests {
         let seen = |readable: &str, path: &str| {
             let (resource, level) = ("key".to_owned(), "read".to_owned());
             let rule = AgentRule { resource, name: readable.to_owned(), is_prefix: true, level };
-            let guard = Guard::from_agent_rights(&AgentRights { rules: vec![rule], ..AgentRights::default() });
+            let guard =
+                Guard::from_agent_rights(&AgentPermissions { rules: vec![rule], ..AgentPermissions::default() });
             let list = Some(List { limit: 9, before: None, since_ms: 0, is_grouped: false });
             let query = HistoryQuery { path: path.as_bytes().into(), list, is_full: false, pretty: false };
             (format!("{:?}", query.answer(&view, &guard, &limits).unwrap()), guard.has_hidden())

@@ -12,7 +12,7 @@ use crate::http::routes::session::id;
 use crate::watch::Topic;
 use konsul_api::key_page::{KeyPage, KeySummary};
 use konsul_api::number::to_u64;
-use konsul_state::{Index, Resource, StateError, View, Watched};
+use konsul_state::{Index, Resource, StateError, View, WatchKind};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -63,7 +63,7 @@ fn index(view: &View) -> Result<Index, StateError> {
 
 impl Query for KeyLevel {
     fn topics(&self) -> Vec<Topic> {
-        vec![Topic::prefix(Watched::Kv, &self.prefix)]
+        vec![Topic::prefix(WatchKind::Kv, &self.prefix)]
     }
 
     fn index(&self, view: &View) -> Result<Option<Index>, ApiError> {
@@ -182,7 +182,7 @@ mod tests {
 
     fn filled(keys: &[&str]) -> (tempfile::TempDir, Scratch) {
         let dir = tempfile::tempdir().unwrap();
-        let scratch = Scratch::make(dir.path()).unwrap();
+        let scratch = Scratch::create(dir.path()).unwrap();
         let mut batch = scratch.store().batch().unwrap();
         for (index, key) in (1..).zip(keys) {
             let mut command = Vec::new();

@@ -22,7 +22,7 @@ use crate::http::routes::session::id;
 use bytes::Bytes;
 use hyper::Response;
 use konsul_api::number::to_u64;
-use konsul_state::{KEY_BYTES_MAX, Keep, KvWrite, Level, LockWrite, Resource};
+use konsul_state::{KEY_BYTES_MAX, KeepHistory, KvWrite, Level, LockWrite, Resource};
 use query::{KvQuery, Shape};
 use std::sync::Arc;
 
@@ -151,7 +151,8 @@ async fn delete(context: &Context, request: &ApiRequest<'_>) -> Result<Response<
 
 async fn propose(context: &Context, request: &ApiRequest<'_>, write: KvWrite<'_>) -> Result<Response<Body>, ApiError> {
     let is_undoable = request.query.has("undoable");
-    let changes = context.changes(request).keeping(if is_undoable { Keep::Required } else { Keep::Usual });
+    let changes =
+        context.changes(request).keeping(if is_undoable { KeepHistory::Required } else { KeepHistory::Usual });
     let proposed = async {
         let written = changes.propose(&write, |guard, _| may(guard, &write)).await;
         // The history may refuse the write, which is a conflict and not an error of Consul's API.

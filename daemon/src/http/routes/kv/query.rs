@@ -7,7 +7,7 @@ use crate::http::protocol::json;
 use crate::http::read::large::{Document, PIECE_BYTES, Part};
 use crate::http::read::query::{Answer, Large, Query, ReadResult};
 use crate::watch::Topic;
-use konsul_state::{Entry, Index, Level, ListIndex, ListLimit, Resource, View, Watched};
+use konsul_state::{Entry, Index, Level, ListIndex, ListLimit, Resource, View, WatchKind};
 
 /// The bounds for a read on the threads that serve requests. It takes less than a tenth of a millisecond.
 const AT_ONCE: ListLimit = ListLimit { records: 1_000, bytes: PIECE_BYTES };
@@ -40,8 +40,8 @@ pub(crate) enum Shape {
 impl Query for KvQuery {
     fn topics(&self) -> Vec<Topic> {
         let topic = match self.shape {
-            Shape::Entry | Shape::Raw => Topic::key(Watched::Kv, &self.key),
-            Shape::Tree | Shape::Keys { .. } => Topic::prefix(Watched::Kv, &self.key),
+            Shape::Entry | Shape::Raw => Topic::key(WatchKind::Kv, &self.key),
+            Shape::Tree | Shape::Keys { .. } => Topic::prefix(WatchKind::Kv, &self.key),
         };
         vec![topic]
     }

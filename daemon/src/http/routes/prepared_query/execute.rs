@@ -15,7 +15,7 @@ use crate::prepared_query::near::{Near, Vantage};
 use crate::prepared_query::{finds, holder, resolved};
 use crate::watch::Topic;
 use konsul_api::prepared_query::PreparedQuery;
-use konsul_state::{Index, Level, Resource, StateError, View, Watched};
+use konsul_state::{Index, Level, Resource, StateError, View, WatchKind};
 use std::ops::ControlFlow;
 
 /// Executes a query, and returns the instances that it finds now.
@@ -60,7 +60,7 @@ impl Execution {
 
 impl Query for Execution {
     fn topics(&self) -> Vec<Topic> {
-        let tables = [Watched::PreparedQueries, Watched::Nodes, Watched::Services, Watched::Checks];
+        let tables = [WatchKind::PreparedQueries, WatchKind::Nodes, WatchKind::Services, WatchKind::Checks];
         tables.map(|table| Topic::prefix(table, b"")).into()
     }
 
@@ -129,7 +129,7 @@ pub(super) struct Explanation {
 
 impl Query for Explanation {
     fn topics(&self) -> Vec<Topic> {
-        vec![Topic::prefix(Watched::PreparedQueries, b"")]
+        vec![Topic::prefix(WatchKind::PreparedQueries, b"")]
     }
 
     fn look(&self, view: &View, guard: &Guard, seen: u64, limits: &LiveLimits) -> Result<Option<ReadResult>, ApiError> {

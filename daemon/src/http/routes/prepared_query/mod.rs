@@ -20,7 +20,7 @@ use crate::telemetry::chain;
 use crate::watch::Topic;
 use execute::{Execution, Explanation};
 use konsul_api::prepared_query::PreparedQuery;
-use konsul_state::{Level, PreparedQueryWrite, Resource, View, Watched};
+use konsul_state::{Level, PreparedQueryWrite, Resource, View, WatchKind};
 use serde_json::json;
 use std::sync::Arc;
 use uuid::Uuid;
@@ -180,8 +180,8 @@ struct Stored {
 impl Query for Stored {
     fn topics(&self) -> Vec<Topic> {
         vec![match &self.id {
-            Some(id) => Topic::key(Watched::PreparedQueries, id),
-            None => Topic::prefix(Watched::PreparedQueries, b""),
+            Some(id) => Topic::key(WatchKind::PreparedQueries, id),
+            None => Topic::prefix(WatchKind::PreparedQueries, b""),
         }]
     }
 

@@ -141,9 +141,9 @@ fn renewable(
 /// Checks a renewal against the old state of a node that is behind, so that its clients keep their locks. The leader confirms the
 /// permissions here, and the session when it renews it. Returns `None` if only the current state can decide.
 async fn renewable_while_behind(context: &Context, request: &ApiRequest<'_>, id: [u8; 16]) -> Option<Renewable> {
-    let taken = context.cluster.consensus.sessions().rights_taken_if_behind().await;
+    let taken = context.cluster.consensus.sessions().revocation_if_behind().await;
     let view = context.view(Consistency::Stale).await.ok()?;
-    if view.rights_taken().ok()? < taken {
+    if view.revocation_index().ok()? < taken {
         return None;
     }
     renewable(context, request, &view, id).ok()?.filter(|session| session.has_ttl)

@@ -5,7 +5,7 @@ use crate::acl::Guard;
 use crate::http::routes::catalog::lookup::{Lookup, ResponseWriter, Stop};
 use crate::watch::Topic;
 use konsul_api::session::{ServiceCheck, Session};
-use konsul_state::{Index, Row, StateError, View, Watched};
+use konsul_state::{Index, Row, StateError, View, WatchKind};
 
 /// A read of sessions.
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -20,8 +20,8 @@ pub(super) enum Which {
 impl Lookup for Which {
     fn topics(&self) -> Vec<Topic> {
         match self {
-            Which::One(id) => vec![Topic::key(Watched::Sessions, id)],
-            Which::OfNode(_) | Which::All => vec![Topic::prefix(Watched::Sessions, b"")],
+            Which::One(id) => vec![Topic::key(WatchKind::Sessions, id)],
+            Which::OfNode(_) | Which::All => vec![Topic::prefix(WatchKind::Sessions, b"")],
             Which::None(_) => Vec::new(),
         }
     }

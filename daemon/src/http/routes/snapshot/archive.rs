@@ -28,8 +28,8 @@ use crate::metrics;
 use crate::raft::Consistency;
 use crate::telemetry::chain;
 use konsul_api::archive::{
-    AclRestoreAnswer, ArchiveFacts, BackupDestination, BackupKind, BackupReport, BackupSettings, BackupStatus,
-    RestorablePeriod, RestoreAnswer,
+    AclRestoreResponse, ArchiveInfo, BackupDestination, BackupKind, BackupReport, BackupSettings, BackupStatus,
+    RestorablePeriod, RestoreResponse,
 };
 use konsul_state::{StateError, Store, View};
 use std::fs::File;
@@ -176,7 +176,7 @@ async fn save(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
 
 /// An archive that was restored on trial.
 struct Trial {
-    facts: ArchiveFacts,
+    facts: ArchiveInfo,
     of_cluster: [u8; 16],
     restored: Restored,
     /// The number of its keys that are not restored.
@@ -228,7 +228,7 @@ async fn restore_acl(context: &Context, request: &ApiRequest<'_>, body: Upload) 
         attempt.end(&written);
         written?;
     }
-    Ok(request.serialized(&AclRestoreAnswer { dry_run, restored }))
+    Ok(request.serialized(&AclRestoreResponse { dry_run, restored }))
 }
 
 impl From<SelectError> for ApiError {
@@ -244,7 +244,7 @@ impl From<SelectError> for ApiError {
 }
 
 /// Refuses access control of a datacenter with another name. Its policies for that name would stop applying, also those that deny.
-fn check_datacenter(facts: &ArchiveFacts, request: &ApiRequest<'_>) -> Result<(), ApiError> {
+fn check_datacenter(facts: &ArchiveInfo, request: &ApiRequest<'_>) -> Result<(), ApiError> {
     let ours = request.datacenter;
     match &facts.maker.datacenter {
         Some(name) if name != ours && !request.query.has("allow-datacenter-change") => {
@@ -267,7 +267,7 @@ async fn restore(context: &Context, request: &ApiRequest<'_>, body: Upload) -> A
         check_datacenter(&trial.facts, request)?;
     }
     if dry_run {
-        return Ok(request.serialized(&RestoreAnswer { dry_run, ..before }));
+        return Ok(request.serialized(&RestoreResponse { dry_run, ..before }));
     }
     // Otherwise, the first client that finds the port could take control of the cluster by restoring an archive with a token that it knows.
     if matches!(access, AccessPlan::BringBack { .. }) && !matches!(request.client, Client::Local(_)) {
@@ -282,7 +282,7 @@ async fn restore(context: &Context, request: &ApiRequest<'_>, body: Upload) -> A
     let replaced = context.tasks.spawn(replace(context, replacement)).await??;
     let (replaced, Added { services, tenants }) = replaced;
     let (keys, index) = (replaced.entries, replaced.index.get());
-    Ok(request.serialized(&RestoreAnswer { keys, index, services, tenants, ..before }))
+    Ok(request.serialized(&RestoreResponse { keys, index, services, tenants, ..before }))
 }
 
 /// A report only names an archive.
@@ -348,7 +348,7 @@ impl From<ReportError> for ApiError {
     }
 }
 
-fn other_cluster(facts: &ArchiveFacts, ours: [u8; 16]) -> ApiError {
+fn other_cluster(facts: &ArchiveInfo, ours: [u8; 16]) -> ApiError {
     let text = format!(
         "the archive belongs to cluster {}, but this is cluster {}; nothing was changed. To restore it into this \
          cluster anyway, use `konsulctl snapshot restore --allow-cluster-change`",
@@ -359,7 +359,7 @@ fn other_cluster(facts: &ArchiveFacts, ours: [u8; 16]) -> ApiError {
 }
 
 /// Compares the current data with the data after the restore, and plans how to restore access control.
-async fn before(context: &Context, trial: &Trial, datacenter: &str) -> Result<(RestoreAnswer, AccessPlan), ApiError> {
+async fn before(context: &Context, trial: &Trial, datacenter: &str) -> Result<(RestoreResponse, AccessPlan), ApiError> {
     let Trial { facts, of_cluster, restored, keys_left_out } = trial;
     let ours = context.cluster.consensus.identity().cluster_id;
     let view = context.view(Consistency::Leader).await?;
@@ -376,7 +376,7 @@ async fn before(context: &Context, trial: &Trial, datacenter: &str) -> Result<(R
         AccessPlan::LeaveOut { tokens } => (None, 0, tokens),
         AccessPlan::BringBack { mode, tokens } => (Some(shown_mode(mode)), tokens, 0),
     };
-    let answer = RestoreAnswer {
+    let answer = RestoreResponse {
         archive: facts.clone(),
         cluster_id: uuid::Uuid::from_bytes(ours).to_string(),
         dry_run: false,

@@ -63,7 +63,7 @@ async fn segment(context: &Context, request: &ApiRequest<'_>) -> ApiResult {
         return Err(ApiError::absent("the cluster was recovered after this entry; save an archive"));
     }
     // Writes of keys are answered before the state is committed, and the segment ends where the state does.
-    consensus.watches().applied_what_was_answered().await;
+    consensus.watches().until_acked_applied().await;
     let something = consensus.watches().applied_at_least(Index::new(after + 1));
     let waited = tokio::select! {
         waited = timeout(every, something) => waited.is_ok(),

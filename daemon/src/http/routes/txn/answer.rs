@@ -7,8 +7,8 @@ use crate::http::protocol::json;
 use crate::http::read::large::{Document, Part};
 use crate::http::routes::catalog::json::{self as rows, NoTags};
 use konsul_state::{
-    CatalogOp, CatalogRow, CatalogVerb, Check, DecodeError, Entry, Index, Node, Row, Service, StateError, TxnAnswer,
-    TxnEntry, TxnOp, TxnResult, View,
+    CatalogOp, CatalogRow, CatalogVerb, Check, DecodeError, Entry, Index, Node, Row, Service, StateError, TxnEntry,
+    TxnOp, TxnOutcome, TxnResult, View,
 };
 
 /// The text before and after each result.
@@ -70,7 +70,11 @@ fn empty(key: &[u8]) -> TxnEntry {
 }
 
 /// Encodes the response as compact JSON. `known_leader` is set for a transaction that only reads.
-pub(super) fn encode(result: &TxnAnswer, known_leader: Option<bool>, datacenter: &str) -> Result<Vec<u8>, DecodeError> {
+pub(super) fn encode(
+    result: &TxnOutcome,
+    known_leader: Option<bool>,
+    datacenter: &str,
+) -> Result<Vec<u8>, DecodeError> {
     let mut out = Vec::with_capacity(256);
     match result {
         Ok(results) => {
@@ -227,7 +231,7 @@ mod tests {
     #[test]
     fn answers_match_the_types_of_the_api() {
         let out = encode(&Ok(vec![result("k", Some("v")), result("k", None)]), Some(true), "dc1").unwrap();
-        let answer: konsul_api::txn::TxnAnswer = serde_json::from_slice(&out).unwrap();
+        let answer: konsul_api::txn::TxnResponse = serde_json::from_slice(&out).unwrap();
         let results = answer.results.unwrap();
         assert_eq!((results[0].kv.value.as_slice(), results[1].kv.value.as_slice()), (&b"v"[..], &b""[..]));
         assert!(answer.read.unwrap().known_leader);

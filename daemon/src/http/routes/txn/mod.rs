@@ -21,7 +21,7 @@ use crate::http::routes::catalog::owner::ReplacedRows;
 use crate::http::routes::kv::command_cost;
 use crate::raft::{Consistency, ProposeError};
 use hyper::header::CONTENT_TYPE;
-use konsul_state::{Command, KvWrite, TxnAnswer, TxnFailure, TxnOp, View};
+use konsul_state::{Command, KvWrite, TxnFailure, TxnOp, TxnOutcome, View};
 use operation::{Element, Op, Planned};
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,7 +76,7 @@ async fn write(context: &Context, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> A
         Err(_) => context.fresh_guard(request).await?,
     };
     let (planned, places) = rights::visible(&guard, planned);
-    let placed = |result: TxnAnswer| result.map_err(|failures| rights::placed(failures, &places));
+    let placed = |result: TxnOutcome| result.map_err(|failures| rights::placed(failures, &places));
     for _ in 0..TRIES_MAX {
         let ops = resolved(context, &planned).await?;
         let failures = rights::identities(context, request, &ops).await?;
@@ -126,7 +126,7 @@ async fn propose(
     request: &ApiRequest<'_>,
     planned: &[Planned<'_>],
     ops: Vec<TxnOp<'_>>,
-) -> Result<Option<TxnAnswer>, Stop> {
+) -> Result<Option<TxnOutcome>, Stop> {
     member::keep_all(context, &ops).await?;
     let consensus = &context.cluster.consensus;
     let is_weighed = ops
@@ -208,7 +208,7 @@ async fn read(context: &Context, request: &ApiRequest<'_>, ops: &[Op<'_>]) -> Ap
 }
 
 /// Returns 200 with the results, or 409 with every failure. `known_leader` is set for a transaction that only reads.
-fn respond(request: &ApiRequest<'_>, result: &TxnAnswer, known_leader: Option<bool>) -> ApiResult {
+fn respond(request: &ApiRequest<'_>, result: &TxnOutcome, known_leader: Option<bool>) -> ApiResult {
     let out = answer::encode(result, known_leader, request.datacenter)?;
     if result.is_ok() {
         let out = if request.pretty() { json::pretty(&out) } else { out };

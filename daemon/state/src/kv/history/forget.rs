@@ -10,12 +10,12 @@ use crate::{Index, Outcome, StateError};
 use heed::RoTxn;
 
 /// The largest number of keys and prefixes without a history.
-pub const UNKEPT_MAX: u64 = 100;
+pub const EXCLUSIONS_MAX: u64 = 100;
 /// The largest number of keys whose history one command removes.
 const KEYS_MAX: usize = 1_000;
 /// The first byte of a row for one key, and of a row for a prefix.
-const OF_KEY: u8 = 0;
-const OF_TREE: u8 = 1;
+const KEY_TAG: u8 = 0;
+const TREE_TAG: u8 = 1;
 
 /// Removes the old values of a key, or of all keys under a prefix, or only ends their exclusion from the history. The current values stay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,7 +35,7 @@ proposal!(ForgetHistory<'_>: 35, "forget_history", since VERSION_OF_AGENTS, writ
 
 impl<'a> LogCommand<'a> for ForgetHistory<'a> {
     fn apply(&self, w: &mut Writes<'_>, index: Index) -> Result<Outcome, StateError> {
-        if let Some(why) = self.set_kept(w)? {
+        if let Some(why) = self.update_exclusion(w)? {
             return Ok(Outcome::Refused(why));
         }
         let mut keys = match (self.keeps, self.is_tree) {
@@ -62,11 +62,11 @@ impl<'a> LogCommand<'a> for ForgetHistory<'a> {
 impl ForgetHistory<'_> {
     /// Stores whether old values are kept from now on. If a whole tree is kept again, the exclusions below it end, too. Returns the reason
     /// if this is refused.
-    fn set_kept(&self, w: &mut Writes<'_>) -> Result<Option<String>, StateError> {
+    fn update_exclusion(&self, w: &mut Writes<'_>) -> Result<Option<String>, StateError> {
         let Some(keeps) = self.keeps else { return Ok(None) };
-        let row = [&[if self.is_tree { OF_TREE } else { OF_KEY }], self.path].concat();
+        let row = [&[if self.is_tree { TREE_TAG } else { KEY_TAG }], self.path].concat();
         if keeps && self.is_tree {
-            for kind in [OF_KEY, OF_TREE] {
+            for kind in [KEY_TAG, TREE_TAG] {
                 w.delete_under(KV_UNKEPT, &[&[kind], self.path].concat())?;
             }
             return Ok(None);
@@ -76,9 +76,9 @@ impl ForgetHistory<'_> {
             return Ok(None);
         }
         let table = w.tables.at(KV_UNKEPT);
-        if table.len(&w.txn)? >= UNKEPT_MAX && table.get(&w.txn, &row)?.is_none() {
+        if table.len(&w.txn)? >= EXCLUSIONS_MAX && table.get(&w.txn, &row)?.is_none() {
             return Ok(Some(format!(
-                "there are already {UNKEPT_MAX} keys and prefixes without a history; use a common prefix"
+                "there are already {EXCLUSIONS_MAX} keys and prefixes without a history; use a common prefix"
             )));
         }
         w.put(KV_UNKEPT, &row, &[])?;
@@ -95,7 +95,7 @@ pub(super) fn exclusion<'t>(
 ) -> Result<Option<&'t [u8]>, StateError> {
     for record in tables.at(KV_UNKEPT).under(txn, &[])? {
         let Some((kind, excluded)) = record?.0.split_first() else { continue };
-        let applies = if *kind == OF_TREE { path.starts_with(excluded) } else { !is_tree && path == excluded };
+        let applies = if *kind == TREE_TAG { path.starts_with(excluded) } else { !is_tree && path == excluded };
         if applies {
             return Ok(Some(excluded));
         }
@@ -104,7 +104,7 @@ pub(super) fn exclusion<'t>(
 }
 
 /// Whether a key is excluded from the history, or, with `is_tree`, any key under this prefix.
-pub(super) fn is_unkept(tables: &Tables, txn: &RoTxn<'_>, path: &[u8], is_tree: bool) -> Result<bool, StateError> {
+pub(super) fn has_exclusion(tables: &Tables, txn: &RoTxn<'_>, path: &[u8], is_tree: bool) -> Result<bool, StateError> {
     let is_excluded = exclusion(tables, txn, path, is_tree)?.is_some();
     if is_excluded || !is_tree {
         return Ok(is_excluded);

@@ -11,13 +11,13 @@ mod forget;
 mod read;
 mod stamp;
 
-pub use forget::{ForgetHistory, UNKEPT_MAX};
+pub use forget::{EXCLUSIONS_MAX, ForgetHistory};
 pub(crate) use read::check_change;
-pub use read::{ChangeKind, KeyChange, OldValue, Written};
+pub use read::{ChangeKind, KeyChange, OldValue, WriteInfo};
 pub(crate) use stamp::{check_record, restored_stamp};
 
-use super::record::Parts;
-use crate::author::Keep;
+use super::record::RecordParts;
+use crate::author::KeepHistory;
 use crate::codec::DecodeError;
 use crate::history_state::{BYTES_MAX, Usage};
 use crate::schema::{KV, KV_CHANGES, KV_HISTORY, Tables};
@@ -31,9 +31,9 @@ const VALUE_BYTES_MAX: usize = 1 << 20;
 /// The number of kept changes of one key.
 const CHANGES_MAX: usize = 10;
 /// The age at which a change is removed.
-const KEPT_MS: u64 = 30 * 24 * 3_600_000;
+const RETENTION_MS: u64 = 30 * 24 * 3_600_000;
 /// The time in which the changes by one author count as one.
-const ONE_CHANGE_MS: u64 = 60_000;
+const COALESCE_WINDOW_MS: u64 = 60_000;
 /// The number of expired changes that are removed with each log entry.
 const EXPIRED_MAX: usize = 100;
 /// The approximate size of a row without its key and its value.
@@ -49,11 +49,11 @@ const INDEX_BYTES: usize = 8;
 pub(super) struct Change {
     /// The encoded stamp of the new value; empty before cluster version 4.
     pub(super) stamp: Vec<u8>,
-    pub(super) ended: Ended,
+    pub(super) previous: Previous,
 }
 
 /// The previous state of a key that a write ended.
-pub(super) enum Ended {
+pub(super) enum Previous {
     /// Nothing that is kept.
     Nothing,
     /// The absence of a new key.
@@ -65,47 +65,47 @@ pub(super) enum Ended {
 }
 
 /// Returns the effect of a write. `old` is the record of the key before it.
-pub(super) fn change(w: &Writes<'_>, index: Index, old: Option<&Parts<'_>>) -> Result<Change, StateError> {
+pub(super) fn change(w: &Writes<'_>, index: Index, old: Option<&RecordParts<'_>>) -> Result<Change, StateError> {
     if !w.history.is_on {
-        return Ok(Change { stamp: Vec::new(), ended: Ended::Nothing });
+        return Ok(Change { stamp: Vec::new(), previous: Previous::Nothing });
     }
-    let continued = old.map(|old| recent(w, old)).transpose()?.flatten();
-    let ended = match old {
-        Some(_) if continued.is_some() => Ended::Nothing,
-        Some(old) if refusal_of(old, 0, available(w)).is_none() => Ended::Value(old.record.to_vec()),
-        None if available(w) > 0 => Ended::Absence,
-        Some(_) | None => Ended::Nothing,
+    let continued = old.map(|old| recent_stamp(w, old)).transpose()?.flatten();
+    let previous = match old {
+        Some(_) if continued.is_some() => Previous::Nothing,
+        Some(old) if refusal_of(old, 0, available_units(w)).is_none() => Previous::Value(old.record.to_vec()),
+        None if available_units(w) > 0 => Previous::Absence,
+        Some(_) | None => Previous::Nothing,
     };
     // Later changes by the same author continue the one that is kept.
     let change = continued.map_or_else(|| index.get(), |stamp| stamp.change);
-    Ok(Change { stamp: Stamp { change, times: w.times, author: &w.history.author }.encode(), ended })
+    Ok(Change { stamp: Stamp { change, times: w.times, author: &w.history.author }.encode(), previous })
 }
 
 /// Returns what the deletion of a key ends.
-pub(super) fn deletion(w: &Writes<'_>, old: &Parts<'_>) -> Result<Ended, StateError> {
+pub(super) fn deletion(w: &Writes<'_>, old: &RecordParts<'_>) -> Result<Previous, StateError> {
     if !w.history.is_on {
-        return Ok(Ended::Nothing);
+        return Ok(Previous::Nothing);
     }
-    Ok(match recent(w, old)?.filter(|stamp| stamp.change == old.head.create_index) {
-        Some(stamp) => Ended::NewKey(stamp.change),
-        None if refusal_of(old, 0, available(w)).is_none() => Ended::Value(old.record.to_vec()),
-        None => Ended::Nothing,
+    Ok(match recent_stamp(w, old)?.filter(|stamp| stamp.change == old.head.create_index) {
+        Some(stamp) => Previous::NewKey(stamp.change),
+        None if refusal_of(old, 0, available_units(w)).is_none() => Previous::Value(old.record.to_vec()),
+        None => Previous::Nothing,
     })
 }
 
 /// Keeps the change of one key.
-pub(super) fn keep(
+pub(super) fn record_change(
     w: &mut Writes<'_>,
     index: Index,
     key: &[u8],
-    ended: Ended,
+    ended: Previous,
     kind: ChangeKind,
 ) -> Result<(), StateError> {
     match ended {
-        Ended::Nothing => Ok(()),
-        Ended::Absence => add(w, index, key, ChangeKind::Created, &[]),
-        Ended::Value(record) => add(w, index, key, kind, &record),
-        Ended::NewKey(created) => {
+        Previous::Nothing => Ok(()),
+        Previous::Absence => add(w, index, key, ChangeKind::Created, &[]),
+        Previous::Value(record) => add(w, index, key, kind, &record),
+        Previous::NewKey(created) => {
             w.indexes.set(KV_CHANGES, index.get());
             let row = row_key(created, key);
             match kind_at(w, &row)? {
@@ -146,17 +146,17 @@ pub(super) fn delete_tree(w: &mut Writes<'_>, index: Index, prefix: &[u8]) -> Re
 /// Returns the reason why a write of this key, or a deletion of this tree, is refused because its old values cannot be kept; `None`: they
 /// can, or need not be.
 pub(super) fn refusal(w: &Writes<'_>, path: &[u8], is_tree: bool) -> Result<Option<String>, StateError> {
-    if w.history.keep != Keep::Required {
+    if w.history.keep != KeepHistory::Required {
         return Ok(None);
     }
-    if forget::is_unkept(&w.tables, &w.txn, path, is_tree)? {
+    if forget::has_exclusion(&w.tables, &w.txn, path, is_tree)? {
         return Ok(Some(refused("no old values are kept here (`konsulctl kv forget --always`)")));
     }
     if is_tree {
         return Ok(tree_refusal(w, path)?.map(refused));
     }
-    let old = w.tables.at(KV).get(&w.txn, path)?.map(Parts::decode).transpose().map_err(|e| KV.damaged(e))?;
-    Ok(old.and_then(|old| refusal_of(&old, 0, available(w))).map(refused))
+    let old = w.tables.at(KV).get(&w.txn, path)?.map(RecordParts::decode).transpose().map_err(|e| KV.damaged(e))?;
+    Ok(old.and_then(|old| refusal_of(&old, 0, available_units(w))).map(refused))
 }
 
 fn refused(why: &str) -> String {
@@ -166,7 +166,7 @@ fn refused(why: &str) -> String {
 /// Returns the reason why the values of a tree cannot all be kept.
 fn tree_refusal(w: &Writes<'_>, prefix: &[u8]) -> Result<Option<&'static str>, StateError> {
     let records = w.tables.at(KV).under(&w.txn, prefix)?.map(|record| Ok(record?.1));
-    refusal_of_all(records, available(w))
+    refusal_of_all(records, available_units(w))
 }
 
 /// Returns the reason why the values in these records cannot all be kept.
@@ -176,7 +176,7 @@ fn refusal_of_all<'t>(
 ) -> Result<Option<&'static str>, StateError> {
     let mut units = 0;
     for record in records {
-        let old = Parts::decode(record?).map_err(|e| KV.damaged(e))?;
+        let old = RecordParts::decode(record?).map_err(|e| KV.damaged(e))?;
         if let Some(why) = refusal_of(&old, units, available) {
             return Ok(Some(why));
         }
@@ -186,7 +186,7 @@ fn refusal_of_all<'t>(
 }
 
 /// Returns the reason why a value cannot be kept. `units` are spent for other values of the same command.
-fn refusal_of(old: &Parts<'_>, units: u64, available: u64) -> Option<&'static str> {
+fn refusal_of(old: &RecordParts<'_>, units: u64, available: u64) -> Option<&'static str> {
     if old.value.len() > VALUE_BYTES_MAX {
         return Some("a value is larger than 1 MiB");
     }
@@ -202,25 +202,25 @@ impl View {
         keys: impl IntoIterator<Item = &'k [u8]>,
         cluster_ms: u64,
     ) -> Result<Option<String>, StateError> {
-        let available = Usage::load(&self.store.tables, &self.txn)?.available(cluster_ms, Keep::Required);
+        let available = Usage::load(&self.store.tables, &self.txn)?.available(cluster_ms, KeepHistory::Required);
         let records = keys.into_iter().filter_map(|key| self.store.tables.at(KV).get(&self.txn, key).transpose());
         Ok(refusal_of_all(records, available)?.map(refused))
     }
 }
 
-fn available(w: &Writes<'_>) -> u64 {
+fn available_units(w: &Writes<'_>) -> u64 {
     w.history.usage.available(w.times.cluster_ms, w.history.keep)
 }
 
 /// Returns the stamp of a value if the same author wrote it less than a minute ago.
-fn recent<'t>(w: &Writes<'_>, old: &Parts<'t>) -> Result<Option<Stamp<'t>>, StateError> {
-    if w.history.keep == Keep::Required {
+fn recent_stamp<'t>(w: &Writes<'_>, old: &RecordParts<'t>) -> Result<Option<Stamp<'t>>, StateError> {
+    if w.history.keep == KeepHistory::Required {
         return Ok(None);
     }
     let stamp = Stamp::decode(old.stamp).map_err(|e| KV.damaged(e))?;
     Ok(stamp.filter(|stamp| {
         stamp.author == w.history.author.as_slice()
-            && w.times.cluster_ms.saturating_sub(stamp.times.cluster_ms) < ONE_CHANGE_MS
+            && w.times.cluster_ms.saturating_sub(stamp.times.cluster_ms) < COALESCE_WINDOW_MS
     }))
 }
 
@@ -237,7 +237,7 @@ fn add(w: &mut Writes<'_>, index: Index, key: &[u8], kind: ChangeKind, old: &[u8
         // A transaction changed the key twice. The first value that it ended is already kept.
         return set_kind(w, &row, if kind == ChangeKind::Created { ChangeKind::Changed } else { kind });
     }
-    if forget::is_unkept(&w.tables, &w.txn, key, false)? {
+    if forget::has_exclusion(&w.tables, &w.txn, key, false)? {
         return Ok(());
     }
     let stamp = Stamp { change: index.get(), times: w.times, author: &w.history.author }.encode();
@@ -270,7 +270,7 @@ pub(crate) fn expire(w: &mut Writes<'_>) -> Result<(), StateError> {
             },
         };
         w.history.oldest_ms = Some(oldest_ms);
-        if w.times.cluster_ms.saturating_sub(oldest_ms) < KEPT_MS || !remove_oldest(w)? {
+        if w.times.cluster_ms.saturating_sub(oldest_ms) < RETENTION_MS || !remove_oldest(w)? {
             break;
         }
     }

@@ -1,6 +1,6 @@
 //! Reads the history of keys.
 
-use super::super::record::Parts;
+use super::super::record::RecordParts;
 use super::stamp::Stamp;
 use super::{CHANGES_MAX, ROW_VERSION, forget, indexes, row_key, split};
 use crate::codec::{DecodeError, Reader};
@@ -39,7 +39,7 @@ impl ChangeKind {
 
 /// When and by whom something was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Written<'v> {
+pub struct WriteInfo<'v> {
     /// The log index.
     pub index: Index,
     /// The time in milliseconds since 1970; `None`: it was before cluster version 4.
@@ -52,7 +52,7 @@ pub struct Written<'v> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OldValue<'v> {
     /// When and by whom it was written. The index is the modify index that the key had.
-    pub written: Written<'v>,
+    pub written: WriteInfo<'v>,
     /// The flags of the client.
     pub flags: u64,
     /// The value.
@@ -67,7 +67,7 @@ pub struct KeyChange<'v> {
     /// The kind of the change.
     pub kind: ChangeKind,
     /// When and by whom the key was changed.
-    pub written: Written<'v>,
+    pub written: WriteInfo<'v>,
     /// The value that the change ended, if it was kept.
     pub old: Option<OldValue<'v>>,
 }
@@ -96,14 +96,14 @@ pub(crate) fn check_change(record: &[u8]) -> Result<(), DecodeError> {
     decode(0, b"", record).map(drop)
 }
 
-fn written<'v>(index: u64, stamp: Option<&Stamp<'v>>) -> Result<Written<'v>, DecodeError> {
+fn written<'v>(index: u64, stamp: Option<&Stamp<'v>>) -> Result<WriteInfo<'v>, DecodeError> {
     let author = stamp.map(Stamp::author).transpose()?.unwrap_or_default();
-    Ok(Written { index: Index::new(index), time_ms: stamp.map(|stamp| stamp.times.wall_ms), author })
+    Ok(WriteInfo { index: Index::new(index), time_ms: stamp.map(|stamp| stamp.times.wall_ms), author })
 }
 
 fn decode<'v>(index: u64, key: &'v [u8], record: &'v [u8]) -> Result<KeyChange<'v>, DecodeError> {
     let row = row(record)?;
-    let old = if row.old.is_empty() { None } else { Some(Parts::decode(row.old)?) };
+    let old = if row.old.is_empty() { None } else { Some(RecordParts::decode(row.old)?) };
     let old = old.map(|old| {
         let written = written(old.head.modify_index, Stamp::decode(old.stamp)?.as_ref())?;
         Ok::<_, DecodeError>(OldValue { written, flags: old.head.flags, value: old.value })
@@ -124,10 +124,10 @@ impl View {
     }
 
     /// Returns when and by whom the value of a key was written; `None`: the key does not exist.
-    pub fn kv_written(&self, key: &[u8]) -> Result<Option<Written<'_>>, StateError> {
+    pub fn kv_written(&self, key: &[u8]) -> Result<Option<WriteInfo<'_>>, StateError> {
         let Some(record) = self.store.tables.at(KV).get(&self.txn, key)? else { return Ok(None) };
         let decode = || {
-            let parts = Parts::decode(record)?;
+            let parts = RecordParts::decode(record)?;
             let stamp = Stamp::decode(parts.stamp)?;
             written(stamp.map_or(parts.head.modify_index, |stamp| stamp.change), stamp.as_ref())
         };

@@ -1,6 +1,6 @@
 //! The stamp of a value: when and by whom it was written. It is a part of the record of a key since cluster version 4.
 
-use super::super::record::Parts;
+use super::super::record::RecordParts;
 use crate::codec::{DecodeError, Reader, Writer};
 use crate::fields::{Decode, Encode, encoded};
 use crate::writes::Writes;
@@ -54,7 +54,7 @@ impl<'a> Stamp<'a> {
 
 /// Checks that this binary can read the record of a key with its stamp.
 pub(crate) fn check_record(record: &[u8]) -> Result<(), DecodeError> {
-    let stamp = Stamp::decode(Parts::decode(record)?.stamp)?;
+    let stamp = Stamp::decode(RecordParts::decode(record)?.stamp)?;
     stamp.map_or(Ok(()), |stamp| stamp.author().map(drop))
 }
 

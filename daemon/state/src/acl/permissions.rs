@@ -6,43 +6,43 @@ use std::ops::Bound;
 
 /// The merged rules of one client. Clients do not share them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Rights {
-    rules: BTreeMap<Resource, Names>,
+pub struct Permissions {
+    rules: BTreeMap<Resource, NameRules>,
     /// Whether a list of keys requires the level `list`.
-    lists_are_apart: bool,
+    needs_list_level: bool,
 }
 
 /// Rules for one kind of resource. The names are in the form in which they are compared.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct Names {
+struct NameRules {
     exact: BTreeMap<Vec<u8>, Level>,
     prefixes: BTreeMap<Vec<u8>, Level>,
 }
 
-impl Rights {
+impl Permissions {
     /// Merges rules. If two rules have the same name, the stronger one applies, no matter which policy it is from.
-    pub fn of<'r>(rules: impl IntoIterator<Item = &'r Rule>) -> Rights {
-        let mut rights = Rights::default();
+    pub fn of<'r>(rules: impl IntoIterator<Item = &'r Rule>) -> Permissions {
+        let mut permissions = Permissions::default();
         for Rule { resource, name, is_prefix, level } in rules {
-            let names = rights.rules.entry(*resource).or_default();
+            let names = permissions.rules.entry(*resource).or_default();
             let names = if *is_prefix { &mut names.prefixes } else { &mut names.exact };
             let known = names.entry(resource.folded(name.as_bytes())).or_insert(*level);
             *known = known.merged(*level);
         }
-        rights
+        permissions
     }
 
     /// Returns the same rules with this setting: a list of keys requires the level `list` if it is true, else `read`.
-    pub fn with_lists_apart(self, lists_are_apart: bool) -> Rights {
-        Rights { lists_are_apart, ..self }
+    pub fn with_list_level(self, needs_list_level: bool) -> Permissions {
+        Permissions { needs_list_level, ..self }
     }
 
     /// Whether a list of keys requires the level `list`.
-    pub fn lists_are_apart(&self) -> bool {
-        self.lists_are_apart
+    pub fn needs_list_level(&self) -> bool {
+        self.needs_list_level
     }
 
-    /// Returns the merged rules. [`Rights::of`] returns the same permissions for them.
+    /// Returns the merged rules. [`Permissions::of`] returns the same permissions for them.
     pub fn rules(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         for (resource, names) in &self.rules {
@@ -58,7 +58,7 @@ impl Rights {
 
     /// Whether the keys under a prefix may be listed. The list contains only the keys that the client may read.
     pub fn allows_listing(&self, prefix: &[u8]) -> bool {
-        !self.lists_are_apart || self.allows(Resource::Key, prefix, Level::List)
+        !self.needs_list_level || self.allows(Resource::Key, prefix, Level::List)
     }
 
     /// Whether a name may be used at the wanted level. The exact rule for the name decides, else the rule with the longest matching prefix.
@@ -93,7 +93,7 @@ impl Rights {
     }
 }
 
-impl Names {
+impl NameRules {
     /// Returns the levels of all rules whose names begin with `prefix`.
     fn below(&self, prefix: &[u8]) -> impl Iterator<Item = Level> {
         [&self.exact, &self.prefixes].into_iter().flat_map(move |names| {
@@ -123,25 +123,25 @@ mod tests {
     use super::*;
     use Level::{List, Read, Write};
 
-    fn rights(policies: &[&str]) -> Rights {
+    fn permissions(policies: &[&str]) -> Permissions {
         let rules: Vec<Rule> = policies.iter().flat_map(|text| Rule::parse(text).unwrap()).collect();
-        Rights::of(&rules)
+        Permissions::of(&rules)
     }
 
     /// Parses rules such as `k app/a deny`: `k` is an exact rule for a key, and `kp` is a prefix rule.
-    fn keys(rules: &[&str]) -> Rights {
+    fn keys(rules: &[&str]) -> Permissions {
         let text = |rule: &&str| {
             let mut words = rule.split(' ');
             let kind = if words.next() == Some("kp") { "key_prefix" } else { "key" };
             format!("{kind} \"{}\" {{ policy = \"{}\" }}", words.next().unwrap(), words.next().unwrap())
         };
         let texts: Vec<String> = rules.iter().map(text).collect();
-        rights(&texts.iter().map(String::as_str).collect::<Vec<_>>())
+        permissions(&texts.iter().map(String::as_str).collect::<Vec<_>>())
     }
 
     /// The rows about keys from Consul's truth table, with their numbers.
     #[test]
-    fn keys_are_judged_as_consul_judges_them() {
+    fn key_rules_are_evaluated_like_consul() {
         type Row = (u32, &'static [&'static str], &'static [(&'static str, Level, bool)]);
         let table: &[Row] = &[
             (1, &["kp app/ read"], &[("app/a", Read, true), ("app/a", Write, false), ("other", Read, false)]),
@@ -160,17 +160,17 @@ mod tests {
             (20, &["kp app/ DENY", "kp app/ read"], &[("app/a", Read, false)]),
             (22, &["kp app/ list"], &[("app/", List, true), ("ap", List, false)]),
         ];
-        for (row, rules, questions) in table {
-            let rights = keys(rules);
-            for (key, wanted, expected) in *questions {
-                let allowed = rights.allows(Resource::Key, key.as_bytes(), *wanted);
+        for (row, rules, requests) in table {
+            let permissions = keys(rules);
+            for (key, wanted, expected) in *requests {
+                let allowed = permissions.allows(Resource::Key, key.as_bytes(), *wanted);
                 assert_eq!(allowed, *expected, "row {row}: {wanted:?} {key}");
             }
         }
     }
 
     #[test]
-    fn a_tree_is_deleted_only_if_all_of_it_may_be() {
+    fn deleting_a_tree_needs_write_permission_for_all_of_it() {
         type Row = (u32, &'static [&'static str], &'static [(&'static str, bool)]);
         let table: &[Row] = &[
             (15, &["kp app/ write", "kp app/x/ read"], &[("app/x/", false), ("app/", false), ("app/none", true)]),
@@ -178,52 +178,52 @@ mod tests {
             (17, &["k app/ write"], &[("app/", false)]),
             (18, &["kp app/ write", "k app/x/1 deny"], &[("app/", false), ("app/a", true)]),
         ];
-        for (row, rules, questions) in table {
-            let rights = keys(rules);
-            for (prefix, expected) in *questions {
-                assert_eq!(rights.allows_deleting_tree(prefix.as_bytes()), *expected, "row {row}: {prefix}");
+        for (row, rules, requests) in table {
+            let permissions = keys(rules);
+            for (prefix, expected) in *requests {
+                assert_eq!(permissions.allows_deleting_tree(prefix.as_bytes()), *expected, "row {row}: {prefix}");
             }
         }
     }
 
     #[test]
     fn hosts_and_services_are_the_same_in_upper_and_lower_case() {
-        let rights = rights(&[
+        let granted = permissions(&[
             "service \"Web\" { policy = \"deny\" } service_prefix \"\" { policy = \"write\" }",
             "operator = \"read\"",
         ]);
-        assert!(!rights.allows(Resource::Service, b"WEB", Read) && rights.allows(Resource::Service, b"db", Write));
-        assert!(rights.allows(Resource::Operator, b"", Read) && !rights.allows(Resource::Operator, b"", Write));
+        assert!(!granted.allows(Resource::Service, b"WEB", Read) && granted.allows(Resource::Service, b"db", Write));
+        assert!(granted.allows(Resource::Operator, b"", Read) && !granted.allows(Resource::Operator, b"", Write));
     }
 
     #[test]
-    fn rights_are_the_same_after_their_rules_were_listed() {
-        let rights = rights(&[
+    fn permissions_round_trip_through_their_rules() {
+        let granted = permissions(&[
             "key \"A\" { policy = \"deny\" } key_prefix \"é/\" { policy = \"list\" } operator = \"read\"",
             "key \"A\" { policy = \"write\" } service \"Web\" { policy = \"write\" }",
         ]);
-        assert_eq!(rights.rules().len(), 4);
+        assert_eq!(granted.rules().len(), 4);
         for lists_are_apart in [false, true] {
-            let rights = rights.clone().with_lists_apart(lists_are_apart);
-            let listed = Rights::of(&rights.rules()).with_lists_apart(rights.lists_are_apart());
-            assert_eq!(listed, rights);
+            let granted = granted.clone().with_list_level(lists_are_apart);
+            let listed = Permissions::of(&granted.rules()).with_list_level(granted.needs_list_level());
+            assert_eq!(listed, granted);
         }
     }
 
     #[test]
-    fn a_list_is_read_only_if_something_in_it_may_be() {
-        let rights = keys(&["kp app/ read", "kp app/x/ deny", "k app/x/y/1 read", "kp b deny"]);
+    fn a_prefix_is_scanned_only_if_it_may_contain_a_readable_name() {
+        let permissions = keys(&["kp app/ read", "kp app/x/ deny", "k app/x/y/1 read", "kp b deny"]);
         for (prefix, expected) in
             [("", true), ("a", true), ("app/z", true), ("app/x/", true), ("app/x/z", false), ("b", false), ("c", false)]
         {
-            assert_eq!(rights.may_read_below(Resource::Key, prefix.as_bytes()), expected, "{prefix:?}");
+            assert_eq!(permissions.may_read_below(Resource::Key, prefix.as_bytes()), expected, "{prefix:?}");
         }
     }
 
     #[test]
-    fn the_longest_prefix_is_found_as_by_trying_all() {
+    fn the_longest_prefix_matches_a_brute_force_search() {
         let prefixes = ["", "a", "ab", "abc/d", "abd", "b/", "b/c", "b/cc"];
-        let mut names = Names::default();
+        let mut names = NameRules::default();
         for (n, prefix) in prefixes.iter().enumerate() {
             let level = [Read, List, Write, Level::Deny][n % 4];
             names.prefixes.insert(prefix.as_bytes().to_vec(), level);

@@ -1,10 +1,10 @@
 //! The responses to requests. Each request has a response type of its own, so the asking node never receives the response to another
 //! request.
 
-use super::comparison::{Comparison, Examined, NotCompared};
-use super::membership::{self, MembershipDone, MembershipError, ProcessId, Standing};
+use super::comparison::{Comparison, MemberReport, NotCompared};
+use super::membership::{self, MemberStanding, MembershipError, MembershipOutcome, ProcessId};
 use super::proposal::{self, Committed, NotCommitted};
-use super::{begun, version};
+use super::{version, versioned_writer};
 use crate::raft_types::LeaderId;
 use bytes::Bytes;
 use konsul_api::time::millis;
@@ -15,7 +15,7 @@ use std::time::Duration;
 const KIND_MAX: u8 = 28;
 
 /// A response, or the reason why the request was not processed.
-pub(in crate::raft) type Answered<A> = Result<A, Refusal>;
+pub(in crate::raft) type PeerResult<A> = Result<A, Refusal>;
 
 /// The reason why a member did not process a request. This is possible for every request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -29,7 +29,7 @@ pub(in crate::raft) enum Refusal {
 }
 
 /// The response to one kind of request.
-pub(in crate::raft) trait Answer: Sized {
+pub(in crate::raft) trait PeerResponse: Sized {
     /// Appends the kind and the content.
     fn put(&self, out: &mut Writer);
 
@@ -37,7 +37,7 @@ pub(in crate::raft) trait Answer: Sized {
     fn read(kind: u8, from: &mut Reader<'_>) -> Option<Result<Self, DecodeError>>;
 
     fn encode(&self) -> Bytes {
-        let mut out = begun();
+        let mut out = versioned_writer();
         self.put(&mut out);
         Bytes::from(out.into_vec())
     }
@@ -51,21 +51,21 @@ pub(in crate::raft) trait Answer: Sized {
     }
 }
 
-impl<A: Answer, E: Answer> Answer for Result<A, E> {
+impl<A: PeerResponse, E: PeerResponse> PeerResponse for Result<A, E> {
     fn put(&self, out: &mut Writer) {
         match self {
-            Ok(answer) => answer.put(out),
+            Ok(response) => response.put(out),
             Err(error) => error.put(out),
         }
     }
 
     fn read(kind: u8, from: &mut Reader<'_>) -> Option<Result<Self, DecodeError>> {
-        let answer = A::read(kind, from).map(|answer| answer.map(Ok));
-        answer.or_else(|| E::read(kind, from).map(|error| error.map(Err)))
+        let response = A::read(kind, from).map(|response| response.map(Ok));
+        response.or_else(|| E::read(kind, from).map(|error| error.map(Err)))
     }
 }
 
-impl Answer for Refusal {
+impl PeerResponse for Refusal {
     fn put(&self, out: &mut Writer) {
         match self {
             Refusal::NotLeader => out.u8(4),
@@ -87,7 +87,7 @@ impl Answer for Refusal {
 
 /// The transfer of leadership was started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::raft) struct Transferring;
+pub(in crate::raft) struct TransferStarted;
 
 /// The last report of the leader's autopilot.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,44 +115,51 @@ pub(in crate::raft) struct Addresses(pub(in crate::raft) Vec<(u64, String)>);
 
 /// The response of the [`crate::raft::MemberService`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::raft) struct MemberAnswer(pub(in crate::raft) Bytes);
+pub(in crate::raft) struct ServiceResponse(pub(in crate::raft) Bytes);
 
-/// Implements [`Answer`] for a type with one kind, from a function that writes the content and one that reads it.
-macro_rules! answer {
-    ($kind:literal, $answer:ty, $put:expr, $read:expr) => {
-        impl Answer for $answer {
+/// Implements [`PeerResponse`] for a type with one kind, from a function that writes the content and one that reads it.
+macro_rules! impl_response {
+    ($kind:literal, $response:ty, $put:expr, $read:expr) => {
+        impl PeerResponse for $response {
             fn put(&self, out: &mut Writer) {
-                let put: fn(&$answer, &mut Writer) = $put;
+                let put: fn(&$response, &mut Writer) = $put;
                 out.u8($kind);
                 put(self, out);
             }
 
-            fn read(kind: u8, from: &mut Reader<'_>) -> Option<Result<$answer, DecodeError>> {
-                let read: fn(&mut Reader<'_>) -> Result<$answer, DecodeError> = $read;
+            fn read(kind: u8, from: &mut Reader<'_>) -> Option<Result<$response, DecodeError>> {
+                let read: fn(&mut Reader<'_>) -> Result<$response, DecodeError> = $read;
                 (kind == $kind).then(|| read(from))
             }
         }
     };
 }
 
-answer!(0, Committed, put_committed, committed);
-answer!(1, NotCommitted, |error, out| proposal::put_error(out, error), proposal::error);
-answer!(2, Index, |index, out| out.u64(index.get()), |from| from.u64("read index").map(Index::new));
-answer!(3, Transferring, |_, _| {}, |_| Ok(Transferring));
-answer!(6, MemberAnswer, |answer, out| out.raw(&answer.0), |from| Ok(MemberAnswer(rest(from))));
-answer!(16, MembershipDone, |done, out| membership::put_done(out, done), membership::done);
-answer!(17, MembershipError, |error, out| membership::put_membership_error(out, error), membership::membership_error);
-answer!(18, Standing, |standing, out| out.u8(standing.byte()), |from| Standing::of_byte(from.u8("standing")?));
-answer!(19, Report, |report, out| out.raw(&report.0), |from| Ok(Report(rest(from))));
-answer!(20, Examined, Examined::put, Examined::read);
-answer!(21, Fenced, |fenced, out| out.bool(fenced.0), |from| from.bool("fenced").map(Fenced));
-answer!(22, Comparison, Comparison::put, Comparison::read);
-answer!(23, NotCompared, |error, out| out.str(&error.0), |from| Ok(NotCompared(from.str("reason")?.to_owned())));
-answer!(24, LastVote, |vote, out| put_voted(out, vote.0), |from| voted(from).map(LastVote));
-answer!(25, ProcessId, |process, out| out.u64(process.0), |from| from.u64("process").map(ProcessId));
-answer!(26, SessionRenewed, |renewed, out| out.bool(renewed.0), |from| from.bool("session").map(SessionRenewed));
-answer!(27, SessionTimes, put_times, times);
-answer!(28, Addresses, put_addresses, addresses);
+impl_response!(0, Committed, put_committed, committed);
+impl_response!(1, NotCommitted, |error, out| proposal::put_error(out, error), proposal::error);
+impl_response!(2, Index, |index, out| out.u64(index.get()), |from| from.u64("read index").map(Index::new));
+impl_response!(3, TransferStarted, |_, _| {}, |_| Ok(TransferStarted));
+impl_response!(6, ServiceResponse, |response, out| out.raw(&response.0), |from| Ok(ServiceResponse(rest(from))));
+impl_response!(16, MembershipOutcome, |done, out| membership::put_outcome(out, done), membership::read_outcome);
+impl_response!(
+    17,
+    MembershipError,
+    |error, out| membership::put_membership_error(out, error),
+    membership::membership_error
+);
+impl_response!(18, MemberStanding, |standing, out| out.u8(standing.byte()), |from| MemberStanding::from_byte(
+    from.u8("standing")?
+));
+impl_response!(19, Report, |report, out| out.raw(&report.0), |from| Ok(Report(rest(from))));
+impl_response!(20, MemberReport, MemberReport::put, MemberReport::read);
+impl_response!(21, Fenced, |fenced, out| out.bool(fenced.0), |from| from.bool("fenced").map(Fenced));
+impl_response!(22, Comparison, Comparison::put, Comparison::read);
+impl_response!(23, NotCompared, |error, out| out.str(&error.0), |from| Ok(NotCompared(from.str("reason")?.to_owned())));
+impl_response!(24, LastVote, |vote, out| put_voted(out, vote.0), |from| voted(from).map(LastVote));
+impl_response!(25, ProcessId, |process, out| out.u64(process.0), |from| from.u64("process").map(ProcessId));
+impl_response!(26, SessionRenewed, |renewed, out| out.bool(renewed.0), |from| from.bool("session").map(SessionRenewed));
+impl_response!(27, SessionTimes, put_times, times);
+impl_response!(28, Addresses, put_addresses, addresses);
 
 fn rest(from: &mut Reader<'_>) -> Bytes {
     Bytes::copy_from_slice(from.rest())

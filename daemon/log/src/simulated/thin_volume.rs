@@ -34,7 +34,7 @@ pub(super) fn fill_device(seed: u64) -> Result<(), String> {
 }
 
 #[test]
-fn a_device_that_loses_the_end_of_a_write_costs_nothing_that_was_acknowledged() {
+fn a_full_thin_volume_loses_no_acknowledged_write() {
     for seed in 0..100 {
         fill_device(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }

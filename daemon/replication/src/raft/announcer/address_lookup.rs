@@ -3,7 +3,7 @@
 
 use super::super::messages::{Addresses, Request};
 use super::super::replica::{CallFailed, Peer, Replica};
-use super::ANSWER;
+use super::RESPONSE_TIMEOUT;
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 
@@ -16,13 +16,13 @@ pub(in crate::raft) fn addresses_in_use(replica: &Replica) -> Addresses {
 /// Returns the members that do not answer this node, once for each other address that a member uses for them.
 pub(super) async fn lost_members(replica: &Replica) -> Vec<(Peer, String)> {
     let others = replica.others();
-    let asked = others.iter().map(|other| replica.ask::<Addresses>(other, &Request::Addresses, ANSWER));
+    let requested = others.iter().map(|other| replica.call::<Addresses>(other, &Request::Addresses, RESPONSE_TIMEOUT));
     let (mut lost, mut hints) = (Vec::new(), BTreeSet::new());
-    for (other, answer) in others.iter().zip(join_all(asked).await) {
-        match answer {
+    for (other, response) in others.iter().zip(join_all(requested).await) {
+        match response {
             Ok(Addresses(addresses)) => hints.extend(addresses),
             Err(CallFailed::Call(_)) => lost.push(other),
-            Err(CallFailed::Answer(_) | CallFailed::Refused(_)) => {}
+            Err(CallFailed::Decode(_) | CallFailed::Refused(_)) => {}
         }
     }
     let elsewhere = |(id, address): (u64, String)| {

@@ -54,7 +54,7 @@ fn report(clients: &Clients, outcome: &Outcome) {
     for result in results {
         if let TxnResult::Key(entry) = result {
             let key = String::from_utf8_lossy(&entry.key).into_owned();
-            clients.cluster.oracle.see(Event::RowWritten { key, index: entry.modify_index, number: entry.flags });
+            clients.cluster.oracle.record(Event::RowWritten { key, index: entry.modify_index, number: entry.flags });
         }
     }
 }

@@ -12,11 +12,11 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// A round never waits longer than this.
-const PATIENCE_MAX: Duration = Duration::from_millis(4);
+const BATCH_WAIT_MAX: Duration = Duration::from_millis(4);
 
 #[derive(Debug, Default)]
-pub(super) struct Gathering {
-    last: Mutex<Option<Last>>,
+pub(super) struct BatchWindow {
+    last: Mutex<Option<LastRound>>,
     /// The number of requests that a round waits for, or 0 while no round waits.
     awaited: AtomicUsize,
     complete: Notify,
@@ -24,22 +24,22 @@ pub(super) struct Gathering {
 
 /// The end of the last round, from which the next one derives how long it waits.
 #[derive(Debug, Clone, Copy)]
-struct Last {
+struct LastRound {
     /// The requests that the next round waits for.
     requests: usize,
     /// The next round waits at most as long as the last one took.
     until: Instant,
 }
 
-impl Gathering {
+impl BatchWindow {
     /// Notes that a round ends. `requests`: those that it answers, and those that came meanwhile. The next round waits for as many.
-    pub(super) fn ended(&self, requests: usize, began: Instant) {
-        let until = Instant::now() + began.elapsed().min(PATIENCE_MAX);
-        *lock(&self.last) = Some(Last { requests, until });
+    pub(super) fn end_round(&self, requests: usize, began: Instant) {
+        let until = Instant::now() + began.elapsed().min(BATCH_WAIT_MAX);
+        *lock(&self.last) = Some(LastRound { requests, until });
     }
 
     /// Notes that a request joined those that wait for the next round. `waiting`: their number. The caller holds the lock that guards them.
-    pub(super) fn joined(&self, waiting: usize) {
+    pub(super) fn record_waiting(&self, waiting: usize) {
         if waiting == self.awaited.load(Ordering::Relaxed) {
             self.complete.notify_one();
         }
@@ -75,11 +75,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_round_waits_for_the_clients_of_the_last_one() {
-        let (gathering, waiting) = (Gathering::default(), Mutex::new(1));
+        let (gathering, waiting) = (BatchWindow::default(), Mutex::new(1));
         let count = || *lock(&waiting);
         gathering.wait(count, |_| pending::<()>()).await;
 
-        let expect = |requests, until| *lock(&gathering.last) = Some(Last { requests, until });
+        let expect = |requests, until| *lock(&gathering.last) = Some(LastRound { requests, until });
         let later = Instant::now() + Duration::from_secs(3600);
         expect(3, later);
         let join = async {
@@ -87,7 +87,7 @@ mod tests {
                 tokio::task::yield_now().await;
                 let mut waiting = lock(&waiting);
                 *waiting += 1;
-                gathering.joined(*waiting);
+                gathering.record_waiting(*waiting);
             }
         };
         tokio::join!(gathering.wait(count, |_| pending::<()>()), join);
@@ -101,9 +101,9 @@ mod tests {
 
     #[test]
     fn a_slow_round_does_not_make_the_next_one_wait_as_long() {
-        let gathering = Gathering::default();
-        gathering.ended(2, Instant::now() - Duration::from_secs(1));
+        let gathering = BatchWindow::default();
+        gathering.end_round(2, Instant::now() - Duration::from_secs(1));
         let last = lock(&gathering.last).unwrap();
-        assert!(last.requests == 2 && last.until <= Instant::now() + PATIENCE_MAX);
+        assert!(last.requests == 2 && last.until <= Instant::now() + BATCH_WAIT_MAX);
     }
 }

@@ -15,15 +15,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// The number of flushes for which a node waits. Each step of an election takes two at most, and flushes vary.
-const FLUSHES: u32 = 4;
+const GRACE_FLUSHES: u32 = 4;
 /// The number of round trips for which it waits in addition: TCP, TLS, the greeting, the first heartbeat, and a reserve.
-const ROUND_TRIPS: u32 = 6;
+const GRACE_ROUND_TRIPS: u32 = 6;
 /// A connection that took longer was delayed by something other than distance, such as the lookup of a name.
-const ROUND_TRIP_MAX: Duration = Duration::from_millis(300);
+const ROUND_TRIP_TIME_MAX: Duration = Duration::from_millis(300);
 
 /// Tracks whether this node waits for the outcome of an election. Clones share the state. `I` is the clock.
 #[derive(Debug, Clone)]
-pub struct Patience<I = openraft_rt_tokio::TokioInstant> {
+pub struct ElectionGrace<I = openraft_rt_tokio::TokioInstant> {
     election: Arc<Mutex<Election<I>>>,
     /// The times that the last TCP connections to each member took, by node id. The shortest one counts, because a busy host delays some.
     round_trips: Arc<Mutex<BTreeMap<u64, [Duration; 4]>>>,
@@ -41,29 +41,29 @@ enum Election<I> {
     },
 }
 
-impl<I> Default for Patience<I> {
+impl<I> Default for ElectionGrace<I> {
     fn default() -> Self {
-        Patience { election: Arc::new(Mutex::new(Election::None)), round_trips: Arc::default() }
+        ElectionGrace { election: Arc::new(Mutex::new(Election::None)), round_trips: Arc::default() }
     }
 }
 
-impl<I: Instant> Patience<I> {
+impl<I: Instant> ElectionGrace<I> {
     /// Records the time of a round trip to a member.
-    pub fn note_round_trip(&self, node_id: u64, took: Duration) {
+    pub fn record_round_trip(&self, node_id: u64, took: Duration) {
         let mut round_trips = lock(&self.round_trips);
-        let last = round_trips.entry(node_id).or_insert([ROUND_TRIP_MAX; _]);
+        let last = round_trips.entry(node_id).or_insert([ROUND_TRIP_TIME_MAX; _]);
         last.rotate_right(1);
-        last[0] = took.min(ROUND_TRIP_MAX);
+        last[0] = took.min(ROUND_TRIP_TIME_MAX);
     }
 
     /// Returns the time that one step of an election may spend on the network.
     pub fn network_time(&self) -> Duration {
         lock(&self.round_trips).values().filter_map(|last| last.iter().min()).max().copied().unwrap_or_default()
-            * ROUND_TRIPS
+            * GRACE_ROUND_TRIPS
     }
 
     fn awaited(&self, term: u64, flush: Duration) -> Election<I> {
-        let time = flush.saturating_mul(FLUSHES).min(VOTE_TIMEOUT) + self.network_time();
+        let time = flush.saturating_mul(GRACE_FLUSHES).min(VOTE_TIMEOUT) + self.network_time();
         Election::Awaited { term, until: I::now() + time }
     }
 
@@ -77,7 +77,7 @@ impl<I: Instant> Patience<I> {
     }
 
     /// Begins to wait for an election that a leader has announced. `flush`: how long a flush takes at present.
-    pub fn expect(&self, term: u64, flush: Duration) {
+    pub fn expect_election(&self, term: u64, flush: Duration) {
         let mut election = lock(&self.election);
         if !election.is_under_way() {
             *election = self.awaited(term, flush);
@@ -85,7 +85,7 @@ impl<I: Instant> Patience<I> {
     }
 
     /// Ends the wait, because the leader of this term has committed an entry. If that leader fails, the next election begins at once.
-    pub fn established(&self, leader_term: u64) {
+    pub fn leader_established(&self, leader_term: u64) {
         let mut election = lock(&self.election);
         if matches!(*election, Election::Awaited { term, .. } if term <= leader_term) {
             *election = Election::None;
@@ -113,18 +113,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_node_is_patient_while_it_flushes_a_vote_and_until_the_next_leader_is_established() {
-        let patience: Patience = Patience::default();
-        assert!(patience.allow_pre_vote().is_ok());
-        assert!(patience.flush_vote(5, async { patience.allow_pre_vote() }).await.is_err());
-        patience.established(5);
-        assert!(patience.allow_pre_vote().is_ok());
-        patience.expect(6, Duration::ZERO);
-        assert!(patience.allow_pre_vote().is_ok(), "a fast disk needs no patience");
-        patience.expect(6, VOTE_TIMEOUT);
-        patience.established(5);
-        assert!(patience.allow_pre_vote().is_err(), "that is the leader that hands over");
-        patience.established(6);
-        assert!(patience.allow_pre_vote().is_ok());
+    async fn pre_votes_are_withheld_from_a_vote_flush_until_the_next_leader_is_established() {
+        let election_grace: ElectionGrace = ElectionGrace::default();
+        assert!(election_grace.allow_pre_vote().is_ok());
+        assert!(election_grace.flush_vote(5, async { election_grace.allow_pre_vote() }).await.is_err());
+        election_grace.leader_established(5);
+        assert!(election_grace.allow_pre_vote().is_ok());
+        election_grace.expect_election(6, Duration::ZERO);
+        assert!(election_grace.allow_pre_vote().is_ok(), "a fast disk needs no patience");
+        election_grace.expect_election(6, VOTE_TIMEOUT);
+        election_grace.leader_established(5);
+        assert!(election_grace.allow_pre_vote().is_err(), "that is the leader that hands over");
+        election_grace.leader_established(6);
+        assert!(election_grace.allow_pre_vote().is_ok());
     }
 }

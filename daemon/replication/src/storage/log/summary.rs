@@ -6,7 +6,7 @@ use crate::storage::identity::Identity;
 
 /// The position and the content of a log when it is opened.
 #[derive(Debug, Clone, Default)]
-pub(in crate::storage) struct Opened {
+pub(in crate::storage) struct LogSummary {
     pub(in crate::storage) vote: Option<Vote>,
     pub(in crate::storage) committed: Option<LogId>,
     pub(in crate::storage) last_purged: Option<LogId>,
@@ -20,7 +20,7 @@ pub(in crate::storage) struct Opened {
     pub(super) entries: u64,
 }
 
-impl Opened {
+impl LogSummary {
     /// Returns the end of the log: its last entry, or the last purged one if there is no entry.
     pub(super) fn end(&self) -> Option<LogId> {
         self.last.max(self.last_purged)

@@ -1,6 +1,6 @@
 //! Commands of clients whose permissions were checked. Such a command is not applied if permissions were revoked after the check.
 
-use crate::author::By;
+use crate::author::Attribution;
 use crate::codec::Writer;
 use crate::fields::Encode;
 use crate::proposal::encoded_command;
@@ -10,21 +10,21 @@ use crate::writes::Writes;
 use crate::{Index, NotApplied, Outcome, Proposal};
 
 /// The number of the command. A number is never reused.
-pub(crate) const RIGHTS_CHECKED: u8 = 31;
+pub(crate) const ACL_CHECKED: u8 = 31;
 /// The number of the command if it names its author.
-pub(crate) const RIGHTS_CHECKED_BY: u8 = 34;
+pub(crate) const ACL_CHECKED_BY: u8 = 34;
 
 /// Writes the number of the command and its fields.
 pub(crate) struct EncodedCheck<'a> {
-    pub(crate) known: u64,
-    pub(crate) by: Option<By<'a>>,
+    pub(crate) known_revocation: u64,
+    pub(crate) by: Option<Attribution<'a>>,
     pub(crate) command: &'a [u8],
 }
 
 impl Encode for EncodedCheck<'_> {
     fn put(&self, to: &mut Writer) {
-        to.u8(if self.by.is_some() { RIGHTS_CHECKED_BY } else { RIGHTS_CHECKED });
-        self.known.put(to);
+        to.u8(if self.by.is_some() { ACL_CHECKED_BY } else { ACL_CHECKED });
+        self.known_revocation.put(to);
         self.by.iter().for_each(|by| by.put(to));
         self.command.put(to);
     }
@@ -33,23 +33,23 @@ impl Encode for EncodedCheck<'_> {
 /// A proposal, with the index of the newest revocation of permissions that its node knew. The outcome is `None` if there was a later one.
 /// The command was then not applied.
 #[derive(Debug, Clone, Copy)]
-pub struct RightsChecked<'p, P> {
-    /// The result of [`crate::View::rights_taken`] at the time of the check.
-    pub known: Index,
+pub struct AclChecked<'p, P> {
+    /// The result of [`crate::View::revocation_index`] at the time of the check.
+    pub known_revocation: Index,
     /// The author of the command. The log contains it since cluster version 4.
-    pub by: Option<By<'p>>,
+    pub by: Option<Attribution<'p>>,
     /// The proposed command.
     pub proposal: &'p P,
 }
 
-impl<P: Proposal> Encode for RightsChecked<'_, P> {
+impl<P: Proposal> Encode for AclChecked<'_, P> {
     fn put(&self, to: &mut Writer) {
         let command = encoded_command(self.proposal);
-        EncodedCheck { known: self.known.get(), by: self.by, command: &command }.put(to);
+        EncodedCheck { known_revocation: self.known_revocation.get(), by: self.by, command: &command }.put(to);
     }
 }
 
-impl<P: Proposal> Proposal for RightsChecked<'_, P> {
+impl<P: Proposal> Proposal for AclChecked<'_, P> {
     type Outcome = Option<P::Outcome>;
     const NUMBER: Option<u8> = None;
     const LABELS: &'static [&'static str] = P::LABELS;
@@ -65,21 +65,21 @@ impl<P: Proposal> Proposal for RightsChecked<'_, P> {
         of_check.max(self.proposal.since())
     }
 
-    fn outcome(answer: Outcome) -> Result<Self::Outcome, NotApplied> {
-        if answer == Outcome::Outdated { Ok(None) } else { P::outcome(answer).map(Some) }
+    fn outcome(reply: Outcome) -> Result<Self::Outcome, NotApplied> {
+        if reply == Outcome::Outdated { Ok(None) } else { P::outcome(reply).map(Some) }
     }
 }
 
 /// Whether no permissions were revoked after the index `known`.
-pub(crate) fn is_still_so(w: &Writes<'_>, known: u64) -> bool {
+pub(crate) fn is_check_current(w: &Writes<'_>, known: u64) -> bool {
     w.indexes.of(ACL_SECRETS) <= known
 }
 
-/// Records a change of access control at `index`. `takes` says whether the change may have revoked permissions of a client.
-pub(super) fn touch(w: &mut Writes<'_>, index: Index, takes: bool) {
+/// Records a change of access control at `index`. `revokes` says whether the change may have revoked permissions of a client.
+pub(super) fn touch(w: &mut Writes<'_>, index: Index, revokes: bool) {
     w.indexes.set(ACL_TOKENS, index.get());
     w.changes.cluster = true;
-    if takes {
+    if revokes {
         w.indexes.set(ACL_SECRETS, index.get());
         // Wakes blocking queries, because their tokens may have fewer permissions now.
         w.changes.all = true;
